@@ -343,7 +343,7 @@ class _KeyWriter:
         async with PartitionClient(self._node.nodes.url) as client:
             reads = client.reads(await client.queue_info(_QUEUE))
             while offset < self.written:
-                reply = await reads.read(Partition(0), Offset(offset), omits_removed=True)
+                reply = await reads.raw_read(Partition(0), Offset(offset), omits_removed=True)
                 sent += sum(map(len, encode_batches(reply)))
                 last = reply.batches[-1]
                 offset = last.base_offset + read_header(last.data).count

@@ -221,7 +221,7 @@ class Browser:
         while pending:
             offset = Offset(pending[0].start)
             yield Position(partition, offset), None
-            reply = await reads.read(partition, offset)
+            reply = await reads.raw_read(partition, offset)
             if not reply.batches:
                 return
             absent = Absent.of_reply(reply, NO_OFFSETS)  # `pending` has no skipped offsets.

@@ -119,7 +119,7 @@ class HeldMessages:
             first = pending[0]
             has_neighbor = len(pending) > 1 and pending[1].start < first.stop + _NEARBY_OFFSETS
             max_bytes = _READ_BYTES if has_neighbor or first.stop > first.start + 1 else 1
-            reply = await self._reads.read(
+            reply = await self._reads.raw_read(
                 Partition(partition), Offset(first.start), max_bytes=max_bytes
             )
             absent = Absent.of_reply(reply, NO_OFFSETS)  # No subscription holds a skipped one.

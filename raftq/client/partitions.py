@@ -243,7 +243,7 @@ class PartitionClient(AsyncClient):
         skips_removed: bool,
     ) -> Stretch:
         """The first stretch of `offsets`."""
-        reply = await self.reads(queue).read(
+        reply = await self.reads(queue).raw_read(
             Partition(partition),
             Offset(offsets.start),
             max_bytes=max_bytes,

@@ -32,7 +32,7 @@ async def read_stored(
         return None
     number, start = Partition(partition), Offset(offset)
     reads = QueueReads(router, info, client.timeout)
-    reply = await reads.read(number, start, max_bytes=1)
+    reply = await reads.raw_read(number, start, max_bytes=1)
     if offset < reply.first_offset or not reply.batches:
         return None
     stored = reply.batches[0]

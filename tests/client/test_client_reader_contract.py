@@ -339,7 +339,7 @@ def test_bad_arguments(world):
 @pytest.mark.parametrize("failing", [None, 2])
 def test_a_reader_that_is_behind_keeps_one_request_ahead(world, monkeypatch, failing):
     monkeypatch.setattr("raftq.client.reading.requests.READ_BYTES", 1)
-    asked, read = [], QueueReads.read
+    asked, read = [], QueueReads.raw_read
 
     async def noted(reads, partition, offset, **options):
         asked.append(offset)
@@ -351,7 +351,7 @@ def test_a_reader_that_is_behind_keeps_one_request_ahead(world, monkeypatch, fai
         await client.create_queue("log", retain="log")
         for key in KEYS[:5]:
             await client.send("log", key)
-        monkeypatch.setattr(QueueReads, "read", noted)
+        monkeypatch.setattr(QueueReads, "raw_read", noted)
         seen = [(each.offset, asked[-1]) async for each in client.reader("log", follow=False)]
         assert seen == [(0, 0), (1, 2), (2, 3), (3, 4), (4, 4)]
         assert asked == [LATEST, 0, 1, 2, *([2] if failing else []), 3, 4]

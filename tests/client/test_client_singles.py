@@ -120,7 +120,7 @@ def replayed(seed):
     page = {"end": end, "repeated": [(2, 9)], "discarded": [(12, 30)], "folded": [(40, 43)]}
     results = {
         "opener": decrypt,
-        "read": reading.Batches(0, end, tuple(rows)),
+        "raw_read": reading.Batches(0, end, tuple(rows)),
         "held": range(end),
         "skipped": NO_OFFSETS,
     }

@@ -346,7 +346,7 @@ def test_followers_download_each_event_about_once(factory, monkeypatch, per_save
     recorder = factory.application_recorder()
     for start in range(0, 200, per_save):
         recorder.insert_events([event(start + each, bytes(300)) for each in range(per_save)])
-    read = QueueReads.read
+    read = QueueReads.raw_read
     sizes = []
 
     async def counted(*arguments, **options):
@@ -354,7 +354,7 @@ def test_followers_download_each_event_about_once(factory, monkeypatch, per_save
         sizes.extend(len(batch.data) for batch in reply.batches)
         return reply
 
-    monkeypatch.setattr(QueueReads, "read", counted)
+    monkeypatch.setattr(QueueReads, "raw_read", counted)
     monkeypatch.setattr(pages, "BOOKMARK_US", 600_000_000)
     assert len(recorder.select_notifications(1, 1_000)) == 200
     whole = sum(sizes)

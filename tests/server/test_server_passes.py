@@ -206,7 +206,7 @@ async def contents(client):
 
 async def sent(client, **options):
     """The base offset and the count of each batch in the first response."""
-    reply = await client.reads(await client.queue_info("log")).read(0, 0, **options)
+    reply = await client.reads(await client.queue_info("log")).raw_read(0, 0, **options)
     return [(each.base_offset, read_header(each.data).count) for each in reply.batches]
 
 

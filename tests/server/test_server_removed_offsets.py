@@ -248,7 +248,7 @@ def test_many_ranges_come_in_several_responses_and_pages(world, monkeypatch):
         await world.remove(range(0, 200, 2))
         assert await read(client) == list(range(1, 200, 2))
         queue = await client.queue_info("log")
-        reply = await client.reads(queue).read(0, 0)
+        reply = await client.reads(queue).raw_read(0, 0)
         assert (len(reply.batches), len(reply.removed)) == (1, 32)
         assert (await client.removed(queue, 0, range(9, 191))).ranges == [
             (offset, offset + 1) for offset in range(10, 191, 2)

@@ -115,7 +115,7 @@ class Lookahead:
             while (offset := known.after(each.start)) < each.stop:
                 if self._feed.skipped.count:  # A search has begun, and its skip notice is due.
                     return False
-                batches = (await reads.read(partition, Offset(offset))).batches
+                batches = (await reads.raw_read(partition, Offset(offset))).batches
                 for stored in batches:
                     known.add(stored.base_offset, Batch(bytes(stored.data)).keys(), busy)
                 if known.after(offset) == offset:

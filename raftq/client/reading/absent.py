@@ -18,7 +18,7 @@ differences. More can be removed at any time, and a batch can have both removed 
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import merge
 from operator import itemgetter
@@ -168,3 +168,8 @@ class Absent:
 
 
 NOTHING_ABSENT: Final = Absent()
+
+
+def may_remove(config: Mapping[str, object]) -> bool:
+    """Return whether a queue with these options can have removed offsets. Readers of others do not ask."""
+    return bool(config.get("index_keys"))

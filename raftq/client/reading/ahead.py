@@ -28,14 +28,14 @@ class ReadAhead:
 
     def __init__(self, reads: QueueReads, partition: Partition) -> None:
         self._reads = reads
-        self._read = partial(reads.read, partition, omits_removed=True)
+        self._read = partial(reads.raw_read, partition, omits_removed=True)
         self._has_read = False
         self._early_request: asyncio.Task[None] | None = None
         self._early_reply: dict[Offset, Batches] = {}
         """The reply to the early request, if it has come, under the offset that was requested."""
 
     async def read(self, offset: Offset, end: int, *, wait_us: int, share: int) -> Batches:
-        """Return the batches from `offset` on, as `QueueReads.read` does. The reader stops at `end`."""
+        """Return the batches from `offset` on, as `QueueReads.raw_read` does. The reader stops at `end`."""
         deadline = None
         task = self._early_request
         # A task that was started on another event loop cannot be awaited here.

@@ -68,13 +68,13 @@ class Duplicates:
                 raise older_nodes.too_old("this node does not report duplicates") from error
         # This request must follow the pages. It then covers whatever retention has removed meanwhile,
         # and fails if the pages came from a new queue of the same name.
-        bounds = await self._reads.read(self._partition, LATEST)
+        bounds = await self._reads.raw_read(self._partition, LATEST)
         absent = NOTHING_ABSENT
         if bounds.removed is not None:  # See rule 4.
             recorded = range(start, max([stop, *records.folded.stops]))
             absent = await self._reads.removed(self._partition, recorded)
             # Offsets that retention has taken during that request are no longer listed as removed.
-            bounds = await self._reads.read(self._partition, LATEST)
+            bounds = await self._reads.raw_read(self._partition, LATEST)
         # Nothing is assigned before the last await, so a failed or cancelled call changes nothing.
         self._records = records
         self.folded = records.folded

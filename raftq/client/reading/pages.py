@@ -84,7 +84,7 @@ class Pages(Generic[AnyMessage]):
     async def _read(
         self, router: Router, reads: QueueReads, page: Page[AnyMessage]
     ) -> list[AnyMessage]:
-        bounds = await reads.read(_PARTITION, LATEST)
+        bounds = await reads.raw_read(_PARTITION, LATEST)
         retained = range(bounds.first_offset, bounds.end_offset)
         stop = retained.stop if page.stop is None else min(page.stop, retained.stop)
         if page.start >= stop or page.limit <= 0:

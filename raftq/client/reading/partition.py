@@ -156,7 +156,7 @@ class PartitionReader(Generic[AnyMessage]):
 
     async def find_end(self) -> None:
         """Make the reader stop at the partition's present end."""
-        reply = await self._reads.read(self.number, LATEST)
+        reply = await self._reads.raw_read(self.number, LATEST)
         self._check_exists(self._next, reply.end_offset)
         self.end = reply.end_offset
         self._planned = range(reply.first_offset, reply.end_offset)
@@ -202,7 +202,7 @@ class PartitionReader(Generic[AnyMessage]):
         self._keep(stretch, records)
 
     async def _read(self, start: int, *, wait_us: int, max_bytes: int) -> Batches:
-        return await self._reads.read(
+        return await self._reads.raw_read(
             self.number, Offset(start), wait_us=wait_us, max_bytes=max_bytes, omits_removed=True
         )
 

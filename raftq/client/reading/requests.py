@@ -21,7 +21,14 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
 from raftq.client.options import OFFSET_MAX
-from raftq.client.reading.absent import NO_OFFSETS, NOTHING_ABSENT, Absent, OffsetSet, united
+from raftq.client.reading.absent import (
+    NO_OFFSETS,
+    NOTHING_ABSENT,
+    Absent,
+    OffsetSet,
+    may_remove,
+    united,
+)
 from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
@@ -89,7 +96,7 @@ class QueueReads:
         if len(info.groups) >= len(self.info.groups):
             self.info = info
 
-    async def read(
+    async def raw_read(
         self,
         partition: Partition,
         offset: Offset,
@@ -108,7 +115,7 @@ class QueueReads:
         info = self.info
         group = self._group_of(partition)
         max_bytes = min(self.read_bytes if max_bytes is None else max_bytes, _BUFFER_BYTES // share)
-        may_have_removed = bool(info.config.get("index_keys"))
+        may_have_removed = may_remove(info.config)
 
         async def attempt(deadline: RetryDeadline) -> Batches:
             leader = await router.to_leader(group, deadline.left())
@@ -139,7 +146,7 @@ class QueueReads:
 
     async def held(self, partition: Partition) -> range:
         """Return the retained offsets. They end after every message acknowledged before this call."""
-        reply = await self.read(partition, LATEST)
+        reply = await self.raw_read(partition, LATEST)
         return range(reply.first_offset, reply.end_offset)
 
     async def opener(self) -> Open | None:
@@ -179,7 +186,7 @@ class QueueReads:
 
         They include every removal that was done before this call. An older node has none.
         """
-        if not offsets or not self.info.config.get("index_keys"):
+        if not offsets or not may_remove(self.info.config):
             return NOTHING_ABSENT
         ranges: list[tuple[int, int]] = []
         start = offsets.start

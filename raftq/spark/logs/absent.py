@@ -10,7 +10,7 @@ removed ones among them as a gap, or bring back those that are still stored.
 from collections.abc import Collection, Sequence
 from functools import partial
 
-from raftq.client.reading.absent import NOTHING_ABSENT, Absent, OffsetSet
+from raftq.client.reading.absent import NOTHING_ABSENT, Absent, OffsetSet, may_remove
 from raftq.ids import Partition, QueueId
 from raftq.past.catalog import Catalog
 from raftq.past.moves import state_of
@@ -26,11 +26,11 @@ from raftq.spark.tasks import IN_PROCESS, Tasks
 def absent_from(partition: PartitionState) -> Absent:
     """What a partition's state has on record as absent."""
     line = partition.line
-    may_remove = partition.is_opted_in and partition.config.index_keys
+    may_have_deleted = partition.is_opted_in and partition.config.index_keys
     return Absent(
         skipped=OffsetSet(list(skipped(partition))),
         removed=OffsetSet(list(line.removed)),
-        known_from=skip_withheld(partition, line.removals_known_from) if may_remove else 0,
+        known_from=skip_withheld(partition, line.removals_known_from) if may_have_deleted else 0,
     )
 
 
@@ -56,7 +56,7 @@ def find_removed(
     partitions_by_group: dict[int, list[tuple[int, int]]] = {}
     for queue_id in queues:
         queue = catalog.queues.get(queue_id)
-        if queue is None or not queue.config.get("index_keys"):
+        if queue is None or not may_remove(queue.config):
             continue
         # During a move, the metadata may already name the target while only the source has the state.
         for group in catalog.groups_of(queue_id):

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from pyspark.sql import SparkSession
 
 from raftq.client.partitions import PartitionClient
+from raftq.client.reading.absent import may_remove
 from raftq.env.lookups import entries
 from raftq.env.offload import offload
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound
@@ -335,7 +336,7 @@ async def _export(
         )
         for each in exported:
             name, _ = each.key
-            if client is not None and recording.queues[name].config.get("index_keys"):
+            if client is not None and may_remove(recording.queues[name].config):
                 with isolated(name, failures):
                     cursor.removed_since[each.key] = await _forgotten(client, each, queues[name])
             position = ends.get(each.key, 0)
