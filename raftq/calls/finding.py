@@ -62,7 +62,7 @@ class JobFinder:
         with suppress(QueueNotFound, InvalidQueueName):
             messages = await HeldMessages.open(self._client, queue)
             stored = await read_stored(self._client, queue, partition=partition, offset=offset)
-            if stored is not None and not stored.is_removed and partition < messages.partitions:
+            if stored is not None and not stored.is_absent and partition < messages.partitions:
                 detail = await messages.detail_at(partition, offset)
                 held = Held(stored.message, detail, stored.receipt.sent_batch)
                 return await self._scan.job_in(held)

@@ -76,7 +76,7 @@ async def find_past_position(client: AsyncClient, queue: str, name: Name) -> tup
         stored = None
         with suppress(AccessDenied, QueueNotFound):
             stored = await read_stored(client, queue, partition=name.partition, offset=name.offset)
-        if stored is None or stored.is_removed:
+        if stored is None or stored.is_absent:
             return name.partition, name.offset
     partition, offset, *_ = await find_message(client, queue, name)
     return partition, offset

@@ -7,7 +7,7 @@ from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage, Source, messages_of
 from raftq.client.producing.outgoing import stored_batch
 from raftq.client.producing.receipts import Receipt, receipt_at
-from raftq.client.reading.absent import NO_OFFSETS, Absent
+from raftq.client.reading.absent import Absent
 from raftq.client.reading.partition import reader_target
 from raftq.client.reading.requests import QueueReads
 from raftq.ids import Offset, Partition
@@ -18,8 +18,8 @@ class StoredMessage(NamedTuple):
 
     message: BaseMessage
     receipt: Receipt
-    is_removed: bool
-    """Readers no longer get it, as after `delete_key`. It still has a status, but must not be shown."""
+    is_absent: bool
+    """Readers no longer get it, as after `delete_key` or a promotion. It still has a status, but must not be shown."""
 
 
 async def read_stored(
@@ -48,5 +48,5 @@ async def read_stored(
     if (decrypt := await reads.opener()) is not None:
         message.body = decrypt(message.body)
     identity = stored_batch(router.cluster, data, number, stored.base_offset)
-    is_removed = offset in Absent.of_reply(reply, NO_OFFSETS).offsets()
-    return StoredMessage(message, receipt_at(partition, offset, identity), is_removed)
+    is_absent = offset in Absent.of_reply(reply, await reads.skipped(number)).offsets()
+    return StoredMessage(message, receipt_at(partition, offset, identity), is_absent)

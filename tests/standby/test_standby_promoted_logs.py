@@ -28,6 +28,7 @@ from raftq.backup.restore import restore
 from raftq.client.browse import FINISHED, Browser, Position
 from raftq.client.reading.absent import OffsetSet
 from raftq.client.reading.requests import QueueReads
+from raftq.client.stored import read_stored
 from raftq.client.transport.routing import Router
 from raftq.errors import (
     Conflict,
@@ -185,6 +186,16 @@ def test_a_reader_passes_skipped_offsets_at_the_end_of_the_log(sites):
             assert await west.cursors("orders") == {"c": {0: 7}}
             await west.append("orders", [b"new"], expected_offset=follower.next_offset)
             assert (await following).body == b"new"
+
+    sites.run(scenario)
+
+
+def test_a_skipped_message_is_absent_when_it_is_read_by_its_position(sites):
+    async def scenario(east, west):
+        await promote_beyond_cut(east, west, retain="log")
+        for offset in CUT - 1, CUT:
+            stored = await read_stored(west, "orders", partition=0, offset=offset)
+            assert stored.is_absent == (offset == CUT)
 
     sites.run(scenario)
 
