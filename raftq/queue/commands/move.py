@@ -51,6 +51,11 @@ class Move(NamedTuple):
     """DEPART to another cluster: its name, for error messages."""
 
     @property
+    def key(self) -> tuple[QueueId, Partition]:
+        """The partition's key in `State.partitions` and `State.transits`."""
+        return self.queue, self.partition
+
+    @property
     def is_promotion(self) -> bool:
         return self.action == ACTIVATE and bool(self.origin)
 

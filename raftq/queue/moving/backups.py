@@ -24,30 +24,45 @@ class Captures:
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._unchanged: dict[object, tuple[int, int, int]] = {}
+        self._unchanged: dict[object, Export] = {}
+        """The partitions that are still as they were at the cut."""
         self._streams: dict[object, Iterator[bytes]] = {}
+        """The others, whose encoding began before they changed."""
         self._to_unfold: set[object] = set()
         self._room_bytes = MAX_STATE_BYTES
         """What unfolding may still add. Beyond that, a group would have no room to restore the cut."""
         state.open_snapshots.append(ref(self, state.open_snapshots.remove))
 
     def add(self, partition: Partition, now: int, *, level: int = FEATURE_LEVEL) -> None:
-        """`level` is the highest feature level of what will load the state."""
+        """Include a partition as it is now. `level` is the highest feature level of what will load its state."""
         if not levels.KEPT_FILES.at(level) and compat.can_unfold(partition):
             added_bytes = compat.added_bytes(partition)
             if added_bytes <= self._room_bytes:
                 self._room_bytes -= added_bytes
                 self._to_unfold.add(partition)
         shared = self._state.shared
-        self._unchanged[partition] = shared.next_delivery, now, shared.unfinished_tick
+        self._unchanged[partition] = Export(
+            partition,
+            guests=[],
+            holders={},
+            next_delivery=shared.next_delivery,
+            lease_key=b"",
+            deleted={},
+            fenced_at=now,
+            unfinished_tick=shared.unfinished_tick,
+        )
 
     def keep(self, item: object) -> None:
-        """The item is about to change."""
-        if isinstance(item, Partition) and (found := self._unchanged.pop(item, None)):
-            shown = compat.unfolded(item) if item in self._to_unfold else item
-            self._to_unfold.discard(item)
-            stream = state_stream.encode(Export(shown, [], {}, found[0], b"", {}, *found[1:]))
-            self._streams[item] = chain((next(stream),), stream)
+        """Capture an item that is about to change, if it belongs to the cut. `State.touch` calls this."""
+        if not isinstance(item, Partition) or item not in self._unchanged:
+            return
+        export = self._unchanged.pop(item)
+        if item in self._to_unfold:
+            self._to_unfold.remove(item)
+            export = export._replace(partition=compat.unfolded(item))
+        stream = state_stream.encode(export)
+        first = next(stream)  # This step captures the state. The others only encode it.
+        self._streams[item] = chain((first,), stream)
 
     def stream(self, partition: Partition) -> Iterator[bytes]:
         """Once for each `add`: the state at that call, however the partition has changed since."""
@@ -75,12 +90,17 @@ def importable(
 
     Raises: Corrupted if the state is damaged or needs other batches; UnsupportedVersion.
     """
-    transit = Transit(QueueId(key[0]), PartitionNumber(key[1]), 1, VERIFIED, 1)
-    transit.parts, transit.offsets = parts, offsets
+    queue, number = key
+    transit = Transit(QueueId(queue), PartitionNumber(number), move=1, phase=VERIFIED, arrival=1)
+    transit.parts = parts
+    transit.offsets = offsets
     export = loading.result(transit)
     if isinstance(export, RaftqError):
         raise export
-    partition, now, state = export.partition, export.fenced_at, State()
+    partition = export.partition
+    now = export.fenced_at
+    # The partition passes through a scratch group, so that the usual commands can end what is in flight.
+    state = State()
     meta = Meta(Index(0), Term(0), Micros(now), 0)
     state.shared.level = levels.BACKUPS.level
     for subscription in partition.subscriptions.values():
@@ -91,8 +111,10 @@ def importable(
     loading.install(state, transit, now)
     partition.lease_keys = []  # Handles from after the cut name deliveries that it will use again.
     for name, subscription in partition.subscriptions.items():
-        if shipment := subscription.dead.shipment:
+        shipment = subscription.dead.shipment
+        if shipment:
+            # FORWARD takes a higher sequence number as proof that the letters have arrived.
             following = shipment._replace(sequence=shipment.sequence + (name in arrived))
             forward(state, meta, Forward(partition.queue, partition.number, name, following, ()))
         losses.requeue_all(state, meta, partition, subscription)
-    return state_stream.encode(source.detach(state, partition, 0, now))
+    return state_stream.encode(source.detach(state, partition, origin=0, now=now))

@@ -8,6 +8,7 @@ each of which stands for `copied` bytes of the base from `position` on, followed
 """
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from struct import Struct
 from typing import Final
 
@@ -24,38 +25,55 @@ _SEARCH_BYTES: Final = 128 * KIB
 """How far from its expected position a block is looked for."""
 
 
+@dataclass(slots=True)
+class _Record:
+    """`copied` bytes of the base from `position` on, followed by `own`."""
+
+    position: int
+    copied: int
+    own: bytearray
+
+    def encoded(self) -> bytes:
+        return _RECORD.pack(self.position, self.copied, len(self.own)) + self.own
+
+
 def encode(data: bytes, base: bytes) -> Iterator[bytes]:
     """One delta for each `PART_BYTES` of the data."""
-    drift = misses = 0
+    drift = 0  # The last found block's position in the base, less that in the data.
+    misses = 0  # The blocks since that one.
     for first in range(0, len(data), PART_BYTES):
         end = min(first + PART_BYTES, len(data))
-        records: list[tuple[int, int, bytearray]] = [(0, 0, bytearray())]
+        records = [_Record(0, 0, bytearray())]
         for at in range(first, end, _BLOCK_BYTES):
-            block, found = data[at : min(at + _BLOCK_BYTES, end)], at + drift
+            block = data[at : min(at + _BLOCK_BYTES, end)]
+            found = at + drift
             if not base.startswith(block, found):
                 misses += 1
                 # Searches become rare within a long stretch of new bytes.
                 is_due = misses < 8 or not misses % 32
-                low, high = max(found - _SEARCH_BYTES, 0), found + _SEARCH_BYTES
-                found = base.find(block, low, high) if is_due else -1
-            position, copied, own = records[-1]
+                low = max(found - _SEARCH_BYTES, 0)
+                found = base.find(block, low, found + _SEARCH_BYTES) if is_due else -1
+            last = records[-1]
             if found < 0:
-                own += block
+                last.own += block
                 continue
-            drift, misses = found - at, 0
-            if not own and found == position + copied:
-                records[-1] = (position, copied + len(block), own)
+            drift = found - at
+            misses = 0
+            if not last.own and found == last.position + last.copied:
+                last.copied += len(block)
             else:
-                records.append((found, len(block), bytearray()))
-        yield b"".join([_RECORD.pack(at, copied, len(own)) + own for at, copied, own in records])
+                records.append(_Record(found, len(block), bytearray()))
+        yield b"".join([record.encoded() for record in records])
 
 
 def expand(delta: Buffer, base: Sequence[bytes]) -> bytes:
-    """One part. `base` has the parts of the earlier version. Raises: Corrupted."""
-    view, part = memoryview(delta), bytearray()
+    """The part that a delta stands for. `base` has the parts of the earlier version. Raises: Corrupted."""
+    view = memoryview(delta)
+    part = bytearray()
     while len(view) >= _RECORD.size:
         position, copied, length = _RECORD.unpack_from(view)
-        own, view = view[_RECORD.size :][:length], view[_RECORD.size + length :]
+        own = view[_RECORD.size :][:length]
+        view = view[_RECORD.size + length :]
         stop = len(part) + copied
         if len(own) < length or stop + length > PART_BYTES:
             raise Corrupted("a delta is cut short, or expands to too much")

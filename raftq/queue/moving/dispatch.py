@@ -33,7 +33,7 @@ from raftq.queue.effects import Result
 from raftq.queue.moving import loading, promotion, source, standby, target
 from raftq.queue.replies import Configured, Dropped, MoveStep, PartlySettled, Settled
 from raftq.queue.state.group import State
-from raftq.queue.state.transit import FENCED, GONE, Transit
+from raftq.queue.state.transit import FENCED, GONE, Replaced, Transit
 from raftq.queue.structures.chunks import run
 
 _ON_ONE_PARTITION: Final = (
@@ -41,10 +41,12 @@ _ON_ONE_PARTITION: Final = (
     Redrive, RemoveMessages, SetCursor, SetHold, SetMissingTarget, Subscribe, Sweep, Unsubscribe,
 )  # fmt: skip
 SETTLES: Final = (Ack, Extend, Nack, Start)
+"""These name any number of partitions, so one in transit must not fail the whole command."""
 
 
 def _load(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
-    transit = state.transits.get((command.queue, command.partition))
+    """Decode some of the state, so that VERIFY or UNFENCE does not pause the node to decode all of it."""
+    transit = state.transits.get(command.key)
     if transit is None or transit.move != command.move or transit.phase == GONE:
         return Applied(MoveStep(GONE, is_loaded=True))
     if transit.phase == FENCED and not transit.loaded_at:
@@ -67,18 +69,14 @@ _ACTIONS: Final[dict[int, Callable[[State, Meta, Move], Result[MoveStep]]]] = {
     move.ACTIVATE: promotion.activate,
     move.ABORT: target.abort,
     move.FOLLOW: standby.follow,
-    move.PREPARE: standby.prepare,
-    move.CONFIRM: standby.confirm,
 }
 
 
 def apply_move(state: State, meta: Meta, command: Move, body: Buffer) -> Result[MoveStep]:
     if command.action == move.STATE:
         return target.add_state(state, command, body)
-    if command.action == move.STAGE:
-        return standby.stage(state, command, body)
-    if command.action == move.SAVE:
-        return standby.save(state, meta, command, body)
+    if command.action in (move.STAGE, move.PREPARE, move.SAVE, move.CONFIRM):
+        return standby.continue_run(state, meta, command, body)
     return _ACTIONS[command.action](state, meta, command)
 
 
@@ -95,12 +93,15 @@ def intercept(state: State, command: object) -> Result[object] | None:
 
 
 def _reply(state: State, transit: Transit, command: object) -> object:
-    """The queue of an import can be updated, and that of an export or a standby deleted."""
+    """Refuse the command, unless it updates the queue of an import, or deletes that of an export or a standby.
+
+    Those can stay in transit indefinitely, so a retry would not help.
+    """
     if isinstance(command, Configure) and transit.replaced and not command.sealed:
-        if command.version > transit.replaced[0]:
+        if command.version > transit.replaced.version:
             state.touch(transit)
-            transit.replaced = (command.version, command.config)
-        return Configured(transit.replaced[0])
+            transit.replaced = Replaced(command.version, command.config)
+        return Configured(transit.replaced.version)
     if isinstance(command, Configure) and transit.destination:
         return Configured(command.version)
     if isinstance(command, Drop) and (transit.destination or transit.standby):

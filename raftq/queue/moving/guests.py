@@ -1,4 +1,8 @@
-"""Guest sessions: each stands for one session of another group in one partition, and moves with it."""
+"""Guest sessions: each stands for one session of another group in one partition, and moves with it.
+
+A session can hold deliveries of many partitions, so it cannot leave with one of them. Its group relays
+its commands to the guest, whose stored replies keep a retry from being applied twice.
+"""
 
 from struct import Struct
 from typing import Final
@@ -28,6 +32,7 @@ def origin_of(cluster: ClusterId, group: GroupId) -> int:
 
 
 def guest_id(origin: int, session: int, queue: QueueId, partition: PartitionNumber) -> SessionId:
+    """The id of a session's guest. It is a hash, so that every node can name the guest without asking."""
     hashed = xxh3_64_intdigest(_FIELDS.pack(origin, session, queue, partition))
     return SessionId(_GUEST | hashed % _GUEST)
 
@@ -38,20 +43,22 @@ def is_guest_id(session: int) -> bool:
 
 def new_guest(guest: Guest, owner: int, now: int) -> Session:
     session = Session(guest_id(*guest), now, now + SESSION_EXPIRES_MICROS)
-    session.guest, session.owner = guest, owner
+    session.guest = guest
+    session.owner = owner
     return session
 
 
 def open_guest(state: State, meta: Meta, command: OpenGuest) -> Result[SessionOpened]:
-    queue, partition, origin, number, attachment, owner = command
-    if (queue, partition) not in state.partitions:
-        return Applied(no_partition(queue, partition))
-    session = state.sessions.get(guest_id(origin, number, queue, partition))
+    """Open a guest, or raise its attachment. A late command must not let an old connection back in."""
+    if (command.queue, command.partition) not in state.partitions:
+        return Applied(no_partition(command.queue, command.partition))
+    guest = Guest(command.origin, command.session, command.queue, command.partition)
+    session = state.sessions.get(guest_id(*guest))
     if session is None:
         if len(state.sessions) >= MAX_SESSIONS and not evict_session(state, meta):
             return Applied(Busy(f"this group is full: {MAX_SESSIONS} sessions; retry later"))
-        session = new_guest(Guest(origin, number, queue, partition), owner, meta.log_time)
+        session = new_guest(guest, command.owner, meta.log_time)
         state.add_session(session)
     state.touch(session)
-    session.attachment = max(session.attachment, attachment)
+    session.attachment = max(session.attachment, command.attachment)
     return Applied(SessionOpened(session.id))

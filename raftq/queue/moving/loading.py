@@ -4,8 +4,8 @@ Decoding is a pure function of the `Transit`, and is cached there. LOAD advances
 The command that needs the result finishes it, so no decision depends on how far a replica had come.
 """
 
-from collections.abc import Generator
-from typing import Final
+from collections.abc import Callable, Generator, Iterable
+from typing import Any, Final
 
 from raftq.errors import Corrupted, RaftqError
 from raftq.ids import SessionId
@@ -18,42 +18,59 @@ from raftq.queue.moving.rebase import rebase
 from raftq.queue.replies import Committed
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
+from raftq.queue.state.standby import Generation
 from raftq.queue.state.transit import Export, Transit
 from raftq.queue.structures.chunks import Steps, batches, run
 
 LOAD_STEPS: Final = 24
+"""The steps of decoding that one LOAD or PREPARE runs."""
+FOREIGN_STATE: Final = "the state belongs to another partition, or to another kind of queue"
 LEASE_KEY_BYTES: Final = 16
 _LEASE_KEYS_MAX: Final = 16
 """A lease outlives this many moves to groups with other keys."""
 
 
-def steps(transit: Transit) -> Steps:
-    """The rest of the decoding."""
-    while transit.loaded is None:
-        transit.loading = transit.loading or _load(transit)
+def resume(record: Transit | Generation, begin: Callable[[], Generator[None, None, Any]]) -> Steps:
+    """The rest of a decoding. Its progress is in the record, so the caller may stop after any step."""
+    while record.loaded is None:
+        decoding: Generator[None, None, Any] = record.loading or begin()
+        record.loading = decoding
         try:
-            next(transit.loading)
+            next(decoding)
         except StopIteration as end:
-            transit.loading, transit.loaded = None, end.value
+            record.loading = None
+            record.loaded = end.value
         yield
 
 
+def steps(transit: Transit) -> Steps:
+    """The rest of a transit's decoding."""
+    return resume(transit, lambda: _load(transit))
+
+
 def result(transit: Transit) -> Export | RaftqError:
+    """Finish the decoding, and return the state or why it cannot be used."""
     run(steps(transit))
     assert transit.loaded is not None
     return transit.loaded
 
 
 def _load(transit: Transit) -> Generator[None, None, Export | RaftqError]:
+    """Decode, check and adapt the state.
+
+    A source that unfences decodes a copy of its own export. Snapshots still read the original, which must
+    not change at each replica's own pace.
+    """
     parts = state_stream.encode(transit.export) if transit.export else iter(transit.parts)
     try:
         export = yield from state_stream.decode(parts)
         yield from _check(transit, export.partition)
     except RaftqError as error:
         return error.with_traceback(None)
-    if transit.replaced:
+    sessions = export.holders
+    if transit.replaced:  # It comes from another cluster.
         export = _with_bound_keys(export)
-    sessions = _rename(transit, export) if transit.replaced else export.holders
+        sessions = _rename(transit, export)
     partition = yield from rebase(
         export.partition,
         shift=transit.shift,
@@ -65,7 +82,8 @@ def _load(transit: Transit) -> Generator[None, None, Export | RaftqError]:
         yield from partition.backlog.restore_unevictable()
     for guest in export.guests if transit.loaded_at else ():
         for number, (kind, reply) in guest.replies.items():
-            if isinstance(reply, Committed):  # A retry waits until this index is applied.
+            # A retry waits until this index is applied, and this log may never reach the source's.
+            if isinstance(reply, Committed):
                 guest.replies[number] = (kind, reply._replace(index=transit.loaded_at))
     return export._replace(
         partition=partition,
@@ -75,20 +93,28 @@ def _load(transit: Transit) -> Generator[None, None, Export | RaftqError]:
 
 
 def _check(transit: Transit, partition: Partition) -> Steps:
-    """Raises: Corrupted unless the state is this partition's, and all the messages it needs are here."""
+    """Raise Corrupted unless the state is this partition's, and all the messages that it needs are here."""
     if transit.export:
-        return
+        return  # The partition has never left.
     if transit.replaced:
-        fits = not partition.config.differs_in_order(transit.replaced[1])
+        fits = not partition.config.differs_in_order(transit.replaced.config)
     else:
         fits = partition.queue == transit.queue
     if not fits or partition.number != transit.number or partition.next_offset < transit.copied:
-        raise Corrupted("the state belongs to another partition, or to another kind of queue")
+        raise Corrupted(FOREIGN_STATE)
     for gaps in batches(transit.offsets.missing(partition.line.needed_from, partition.next_offset)):
-        for start, stop in gaps:
-            if not partition.may_lack(start, stop):
-                raise Corrupted(f"the copy lacks messages between offsets {start} and {stop - 1}")
+        error = lacks_messages(partition, gaps)
+        if error is not None:
+            raise error
         yield
+
+
+def lacks_messages(partition: Partition, gaps: Iterable[tuple[int, int]]) -> Corrupted | None:
+    """The refusal of a copy with these gaps, if the partition could deliver or retain a message in one."""
+    for start, stop in gaps:
+        if not partition.may_lack(start, stop):
+            return Corrupted(f"the copy lacks messages between offsets {start} and {stop - 1}")
+    return None
 
 
 def _with_bound_keys(export: Export) -> Export:
@@ -108,37 +134,46 @@ def _rename(transit: Transit, export: Export) -> dict[int, int]:
         assert guest.guest is not None, "only guests are exported"
         guest.guest = guest.guest._replace(queue=transit.queue)
         renamed[guest.id] = guest_id(*guest.guest)
-        guest.id, guest.owner, guest.replies = SessionId(renamed[guest.id]), 0, {}
+        guest.id = SessionId(renamed[guest.id])
+        # The ids of users, and those of the queues in replies, mean others in this cluster.
+        guest.owner = 0
+        guest.replies = {}
     return renamed | {holder: renamed[guest] for holder, guest in export.holders.items()}
 
 
 def install(state: State, transit: Transit, now: int) -> tuple[Effect, ...]:
-    """Replace the record by its partition."""
+    """Put the decoded partition and its guests into service, in place of the transit."""
     export = result(transit)
     assert isinstance(export, Export), f"a verified state cannot be loaded: {export}"
-    partition, shared = export.partition, state.shared
+    partition = export.partition
+    shared = state.shared
     state.remove_transit(transit)
     state.touch(shared)
+    # If a delivery id were used again, an old receipt could settle the new delivery.
     shared.next_delivery = max(shared.next_delivery, export.next_delivery)
     shared.unfinished_tick = max(shared.unfinished_tick, min(export.unfinished_tick, now))
     for reason, messages in export.deleted.items():
         state.count_deleted(partition.queue, reason, messages)
+    # Clients still hold handles that the former groups have signed.
     keys = dict.fromkeys(filter(None, (*partition.lease_keys, export.lease_key)))
     partition.lease_keys = list(keys)[-_LEASE_KEYS_MAX:]
-    partition.arrival, partition.last_move = transit.arrival, transit.move
+    partition.arrival = transit.arrival
+    partition.last_move = transit.move
     partition.line.change_group(transit.passed)
     if transit.replaced:
         partition.configure(*transit.replaced, sealed=False)
         adapt(partition)
     # Consumers could not settle during the pause, as after a leader change.
-    if (grace := min(DEADLINE_FLOOR_MICROS, now - export.fenced_at)) > 0:
+    grace = min(DEADLINE_FLOOR_MICROS, now - export.fenced_at)
+    if grace > 0:
         for subscription in partition.subscriptions.values():
             subscription.in_flight.postpone(now, grace)
     if now < export.fenced_at:  # This log time is slightly behind, and `used` must never decrease.
         for producer in partition.producers.values():
             producer.used = min(producer.used, now)
     for guest in export.guests:
-        guest.used, guest.check_at = now, now + SESSION_EXPIRES_MICROS
+        guest.used = now
+        guest.check_at = now + SESSION_EXPIRES_MICROS
         state.add_session(guest)
     state.adopt_partition(partition)
     return (Opened(partition.queue, partition.number), *partition.available)

@@ -25,11 +25,12 @@ _ALL: Final = 1 << 62
 
 
 def discard_lost(state: State, meta: Meta, command: DiscardLost) -> Result[None]:
-    for key, rows in groupby(command.ranges, lambda each: each[:2]):
-        lost = union(each[2:] for each in rows)
-        if (partition := state.partitions.get(key)) is not None:
-            discard(state, meta, partition, lost)
-        elif (transit := state.transits.get(key)) is not None:
+    for key, rows in groupby(command.ranges, lambda row: (row.queue, row.partition)):
+        lost = union((row.start, row.stop) for row in rows)
+        if key in state.partitions:
+            discard(state, meta, state.partitions[key], lost)
+        elif key in state.transits:
+            transit = state.transits[key]
             state.touch(transit)
             if transit.export is not None or transit.loaded_at:
                 transit.lost = union((*transit.lost, *lost))
@@ -64,17 +65,26 @@ def discard(state: State, meta: Meta, partition: Partition, lost: RangeSet) -> N
         for each in ranges:
             waiting = state.withdraw(partition, subscription, *each)
             partition.discard_all(subscription, waiting, LOST)
-        dead, shipment = subscription.dead, subscription.dead.shipment
-        forwarding = tuple(each[:2] for each in dead.end_forwarding()) if shipment else ()
-        if letters := list(dead.chosen("", ranges, 0)):
-            discard_dead(partition, subscription, letters, LOST)
-        if shipment:
-            dead.start_forwarding(list(dead.chosen("", forwarding, 0)), shipment)
+        _discard_letters(partition, subscription, ranges)
     partition.trim()
 
 
+def _discard_letters(
+    partition: Partition, subscription: Subscription, ranges: tuple[tuple[int, int], ...]
+) -> None:
+    """Discard lost dead letters. A shipment protects its letters, so it is ended, and begun again with the rest."""
+    dead = subscription.dead
+    shipment = dead.shipment
+    shipped = tuple((span.start, span.stop) for span in dead.end_forwarding()) if shipment else ()
+    letters = list(dead.chosen("", ranges, 0))
+    if letters:
+        discard_dead(partition, subscription, letters, LOST)
+    if shipment:
+        dead.start_forwarding(list(dead.chosen("", shipped, 0)), shipment)
+
+
 def requeue_all(state: State, meta: Meta, partition: Partition, subscription: Subscription) -> None:
-    """As when their consumers close: no failure is counted, unless the delivery had timed out."""
+    """End every delivery as if its consumer had closed: no failure is counted, unless it had timed out."""
     in_flight = subscription.in_flight
     state.touch(partition)
     for delivery in sorted([number for number, _ in in_flight.heads()]):

@@ -51,7 +51,8 @@ BatchFields = tuple[Offset, int, Buffer]
 
 
 def encode(batches: Sequence[BatchFields], after: int = 0) -> bytes:
-    pack, checksum_at = _ROW.pack, _CHECKSUM.unpack_from
+    pack = _ROW.pack
+    checksum_at = _CHECKSUM.unpack_from
     rows = [
         pack(base, time, len(data), checksum_at(data, _BATCH_CHECKSUM_AT)[0])
         for base, time, data in batches
@@ -88,10 +89,13 @@ def decode(piece: Buffer, partition: Partition) -> list[tuple[CopiedBatch, batch
     """
     view = memoryview(piece)
     count, table, at = _table(view)
-    found, stop, new = [], 0, tuple.__new__
+    found = []
+    stop = 0
+    new = tuple.__new__  # It saves a Python call for each batch.
     source = bytes(piece) if len(view) <= _COPIED_BYTES * count else view
     for base, time, length, checksum in table:
-        data, at = source[at : at + length], at + length
+        data = source[at : at + length]
+        at += length
         try:
             header = batch.verify(data)
         except RaftqError as error:
@@ -109,7 +113,8 @@ def decode(piece: Buffer, partition: Partition) -> list[tuple[CopiedBatch, batch
 def ranges_of(piece: Buffer, partition: Partition) -> list[tuple[int, int]]:
     """Verify a piece as `decode` does, and return only the offsets of its batches."""
     with suppress(RaftqError):  # `decode` says what is wrong.
-        if runs := _verified_runs(memoryview(piece), partition):
+        runs = _verified_runs(memoryview(piece), partition)
+        if runs:
             return runs
     found = RangeSet()
     for each, header in decode(piece, partition):
@@ -118,7 +123,7 @@ def ranges_of(piece: Buffer, partition: Partition) -> list[tuple[int, int]]:
 
 
 def _verified_runs(view: memoryview, partition: Partition) -> list[tuple[int, int]] | None:
-    """`ranges_of` for a valid piece of small batches, with singles taken a run at a time."""
+    """The fast path of `ranges_of`, which verifies a run of singles at once. None leaves the piece to `decode`."""
     count, table, start = _table(view)
     if len(view) > _COPIED_BYTES * count:
         return None
@@ -127,15 +132,22 @@ def _verified_runs(view: memoryview, partition: Partition) -> list[tuple[int, in
     stored = b"".join(map(itemgetter(slice(_BATCH_CHECKSUM_AT, batch.HEADER_BYTES)), batches))
     if start + sum(lengths) != len(view) or stored != array("Q", checksums).tobytes():
         return None
-    rows, found = list(zip(repeat(partition), bases, times, batches, strict=False)), RangeSet()
-    at, stop, queue = 0, 0, batch.read_header(batches[0]).queue
-    while at < count and (base := bases[at]) >= stop:
-        if singles := batch.verify_singles(rows, at, queue):
-            at, stop = at + singles, base + singles
-        elif (header := batch.verify(batches[at])).partition == partition:
-            at, stop = at + 1, base + header.count
+    rows = list(zip(repeat(partition), bases, times, batches, strict=False))
+    queue = batch.read_header(batches[0]).queue
+    found = RangeSet()
+    at = stop = 0
+    while at < count and bases[at] >= stop:
+        base = bases[at]
+        singles = batch.verify_singles(rows, at, queue)
+        if singles:
+            at += singles
+            stop = base + singles
         else:
-            return None
+            header = batch.verify(batches[at])
+            if header.partition != partition:
+                return None
+            at += 1
+            stop = base + header.count
         if stop > OFFSET_MAX:
             return None
         found.add(base, stop)
@@ -158,7 +170,8 @@ def _table(view: memoryview) -> tuple[int, Iterator[tuple[int, ...]], int]:
 
 def follows(piece: Buffer) -> int:
     """The offset up to which a target must have the batches before it takes this verified piece."""
-    return int(_HEAD.unpack_from(piece)[3])
+    *_, after = _HEAD.unpack_from(piece)
+    return int(after)
 
 
 def placed_after(piece: bytes, after: int) -> bytes:

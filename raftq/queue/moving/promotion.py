@@ -10,72 +10,88 @@ from raftq.queue.commands.core import Configure
 from raftq.queue.commands.move import Move
 from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.effects import Effect, Opened, Result
-from raftq.queue.moving import backups, loading, losses, target
+from raftq.queue.moving import backups, loading, losses, source, target
 from raftq.queue.replies import MoveStep
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
-from raftq.queue.state.standby import Generation
-from raftq.queue.state.transit import OPEN, VERIFIED, Export, Transit
-from raftq.queue.structures.ranges import RangeSet, union
+from raftq.queue.state.standby import Generation, Standby
+from raftq.queue.state.transit import OPEN, VERIFIED, Export, Replaced, Transit
+from raftq.queue.structures.ranges import union
 
 
 def activate(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
-    """ACTIVATE. It cannot fail for a standby, and no mirror can follow the partition afterwards."""
+    """Apply ACTIVATE. It cannot fail for a standby, and no mirror can follow the partition afterwards."""
     if not command.is_promotion:
         return target.activate(state, meta, command)
-    key = (command.queue, command.partition)
-    transit = state.transits.get(key)
+    transit = state.transits.get(command.key)
     effects: tuple[Effect, ...] = ()
-    if transit is not None and (standby := transit.standby) is not None:
-        assert transit.replaced is not None, "a standby has replaced an empty partition"
-        state.remove_transit(transit)
-        if chosen := standby.at(max(command.origin - 1, standby.committed)):
-            effects = _install(state, meta, transit, standby.source_queue, chosen)
-        else:
-            subscriptions = tuple(standby.subscriptions)
-            configure(state, meta, Configure(*key, *transit.replaced, False, subscriptions))
-            state.partitions[key].arrival = transit.arrival + 1  # Its offsets start at 0 again.
-            effects = (Opened(*key),)
-    if (partition := state.partitions.get(key)) is None:
+    if transit is not None and transit.standby is not None:
+        effects = _promote(state, meta, transit, transit.standby, generation=command.origin - 1)
+    partition = state.partitions.get(command.key)
+    if partition is None:
         return target.activate(state, meta, command)
-    state.touch(partition)
-    partition.last_move = max(partition.last_move, command.move)
+    source.end_move(state, partition, command.move)
     return Applied(MoveStep(OPEN), effects)
+
+
+def _promote(
+    state: State, meta: Meta, transit: Transit, standby: Standby, generation: int
+) -> tuple[Effect, ...]:
+    """Open the partition with the state of that generation, or empty if it has none."""
+    assert transit.replaced is not None, "a standby has replaced an empty partition"
+    key = (transit.queue, transit.number)
+    update = Configure(*key, *transit.replaced)
+    state.remove_transit(transit)
+    chosen = standby.at(max(generation, standby.committed))
+    if chosen is None:
+        configure(state, meta, update._replace(subscriptions=tuple(standby.subscriptions)))
+        state.partitions[key].arrival = transit.arrival + 1  # Its offsets start at 0 again.
+        return (Opened(*key),)
+    effects = _install(state, meta, transit, standby.source_queue, chosen)
+    # The queue's configuration can be ahead of the state, and is applied as any update is.
+    configure(state, meta, update)
+    return (*effects, *state.partitions[key].available)
 
 
 def _install(
     state: State, meta: Meta, standby: Transit, source_queue: int, chosen: Generation
 ) -> tuple[Effect, ...]:
-    """As a restore does: deliveries are requeued, and dead letters in flight are resolved."""
-    transit = Transit(standby.queue, standby.number, 0, VERIFIED, standby.arrival)
-    transit.replaced = (0, chosen.partition.config)
-    transit.shift, transit.loaded_at = chosen.shift, meta.index
+    """Import a saved state as a restore does: deliveries are requeued, and dead letters in flight are resolved."""
+    transit = Transit(
+        standby.queue, standby.number, move=0, phase=VERIFIED, arrival=standby.arrival
+    )
+    transit.replaced = Replaced(version=0, config=chosen.partition.config)
+    transit.shift = chosen.shift
+    transit.loaded_at = meta.index
     transit.passed = standby.passed
-    transit.offsets = verified = RangeSet()
-    verified.add(0, OFFSET_MAX)
-    source = (source_queue, standby.number)
-    transit.parts = list(backups.importable(source, chosen.parts, verified, chosen.arrived))
+    # A promotion must not fail. SAVE has checked the batches, and later losses are discarded below.
+    transit.offsets.add(0, OFFSET_MAX)
+    old_key = (source_queue, standby.number)
+    transit.parts = list(backups.importable(old_key, chosen.parts, transit.offsets, chosen.arrived))
     export = loading.result(transit)
     assert isinstance(export, Export), f"a saved state cannot be loaded: {export}"
     partition = export.partition
     partition.holds.clear()  # They belong to mirrors of the primary.
     _skip_to(partition, standby.copied)
-    if state.shared.released[0] and partition.line.released < partition.line.needed_from:
+    truncated_index, _ = state.shared.released
+    if truncated_index and partition.line.released < partition.line.needed_from:
         partition.truncate_below(partition.line.needed_from)  # This log may be truncated further.
     state.put_transit(transit)
     effects = loading.install(state, transit, meta.log_time)
     if state.has(levels.KEPT_FILES):
         absent = standby.offsets.missing(0, chosen.partition.next_offset)
         losses.discard(state, meta, partition, union(absent))
-    # The queue's configuration can be ahead of the state, and is applied as any update is.
-    assert standby.replaced is not None, "a standby has replaced an empty partition"
-    configure(state, meta, Configure(standby.queue, standby.number, *standby.replaced))
-    return (*effects, *partition.available)
+    return effects
 
 
 def _skip_to(partition: Partition, stop: int) -> None:
-    """The log has indexed batches up to `stop`, so new messages must not take their offsets."""
-    start, traits = partition.next_offset, partition.traits
+    """Skip the offsets of the batches that were copied after the cut, which end at `stop`.
+
+    Delivering them would keep the outputs of transactions without their acks. But the log has indexed them,
+    so new messages must not take their offsets.
+    """
+    start = partition.next_offset
+    traits = partition.traits
     if stop <= start:
         return
     partition.backlog.publish([stop - start], [0])

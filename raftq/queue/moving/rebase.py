@@ -2,14 +2,17 @@
 
 from array import array
 from collections.abc import Generator, Mapping
+from typing import Final
 
-from raftq.queue.moving.rewrite import rewrite_column
+from raftq.queue.moving.rewrite import SORT_COLUMN, rewrite_column
 from raftq.queue.moving.shift import Shift
 from raftq.queue.state import deliveries
 from raftq.queue.state.deliveries import Deliveries
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import UNKNOWN_CHECKSUM, AssignedBatch, Producers
 from raftq.queue.structures.chunks import Steps, batches
+
+_SESSION_IN_HEAD: Final = 1
 
 
 def rebase(
@@ -34,13 +37,20 @@ def rebase(
 
 
 def _rebase_producers(producers: Producers, index: int, *, keeps_owners: bool) -> Steps:
-    fields, column = len(AssignedBatch._fields), AssignedBatch._fields.index("index")
+    """Adapt each producer's window, a flat array of `AssignedBatch` rows.
+
+    A retry would wait for an index of the source's log, which this one may never reach. And a batch's
+    checksum covers the queue id, so in another cluster a retry would not match its original.
+    """
+    fields = len(AssignedBatch._fields)
+    indexes = AssignedBatch._fields.index("index")
     checksums = AssignedBatch._fields.index("checksum")
-    one, unknown = array("Q", [index]), array("Q", [UNKNOWN_CHECKSUM])
+    new_index = array("Q", [index])
+    unknown = array("Q", [UNKNOWN_CHECKSUM])
     for some in batches(producers.values()):
         for producer in some:
             if index:
-                producer.window[column::fields] = one * (len(producer.window) // fields)
+                producer.window[indexes::fields] = new_index * (len(producer.window) // fields)
             if not keeps_owners:
                 producer.owner = 0
                 producer.window[checksums::fields] = unknown * (len(producer.window) // fields)
@@ -48,10 +58,13 @@ def _rebase_producers(producers: Producers, index: int, *, keeps_owners: bool) -
 
 
 def _hand_over(in_flight: Deliveries, sessions: Mapping[int, int]) -> Steps:
+    """Give deliveries to their new holders, in all three forms: rows, objects and stored ones."""
+
     def holder(session: int) -> int:
         return session and sessions.get(session, session)
 
-    rows, column = in_flight._rows, deliveries._SESSION  # noqa: SLF001
+    rows = in_flight._rows  # noqa: SLF001
+    column = deliveries._SESSION  # noqa: SLF001
     for positions in batches(rows.positions()):
         for at in positions:
             rows.set(at, column, holder(rows.value(at, column)))
@@ -63,11 +76,11 @@ def _hand_over(in_flight: Deliveries, sessions: Mapping[int, int]) -> Steps:
     stored = in_flight.stored
     if stored is None or all(holder(session) == session for session in stored.holders):
         return
-    yield from rewrite_column(stored._heads, 1, holder)  # noqa: SLF001
-    yield from rewrite_column(stored._by_session, 0, holder)  # noqa: SLF001
+    yield from rewrite_column(stored._heads, _SESSION_IN_HEAD, holder)  # noqa: SLF001
+    yield from rewrite_column(stored._by_session, SORT_COLUMN, holder)  # noqa: SLF001
+    # A session and its guest from an earlier move may both hold deliveries.
     merged: dict[int, list[int]] = {}
     for session, (count, messages) in stored.holders.items():
-        totals = merged.setdefault(holder(session), [0, 0])
-        totals[0] += count
-        totals[1] += messages
+        other_count, other_messages = merged.get(holder(session), (0, 0))
+        merged[holder(session)] = [count + other_count, messages + other_messages]
     stored.holders = dict(sorted(merged.items()))

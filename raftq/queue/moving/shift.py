@@ -1,5 +1,6 @@
 """Adds a difference to every log time in a partition, for a group whose log time differs.
 
+Otherwise its delays, deadlines and lifetimes would end early or late by that difference.
 This is the only code that rewrites these structures, so it reaches into them. A test lists each of their
 fields as shifted or timeless. Producer times that are compared only with each other are left alone.
 """
@@ -7,11 +8,11 @@ fields as shifted or timeless. Producer times that are compared only with each o
 
 from array import array
 from collections.abc import Iterable
-from itertools import islice
+from functools import partial
 from typing import Final
 
 from raftq.limits import UNNAMED_PRODUCER_EXPIRES_MICROS
-from raftq.queue.moving.rewrite import STEP_ROWS, rewrite_column, rewritten
+from raftq.queue.moving.rewrite import SORT_COLUMN, STEP_ROWS, rewrite_column, rewritten
 from raftq.queue.ordering.by_time import ByTime
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.per_key import PerKeyQueue
@@ -33,6 +34,11 @@ from raftq.queue.structures.spans import Attempt, Span
 
 _SIGNED_MAX: Final = (1 << 63) - 1
 _UNSIGNED_MAX: Final = (1 << 64) - 1
+_TIME_IN_SCHEDULE: Final = 2
+_SINCE_IN_HEAD: Final = 2
+_DEADLINE_IN_HEAD: Final = 4
+_PREFIX_BYTES: Final = 8
+"""The delivery id or timestamp that precedes a span's row in an index."""
 
 
 class Shift:
@@ -43,8 +49,8 @@ class Shift:
 
     def partition(self, partition: Partition) -> Steps:
         for schedule in partition.timers.schedules:
-            yield from rewrite_column(schedule._by_time, 0, self._time)
-            yield from rewrite_column(schedule._by_offset, 2, self._time)
+            yield from rewrite_column(schedule._by_time, SORT_COLUMN, self._time)
+            yield from rewrite_column(schedule._by_offset, _TIME_IN_SCHEDULE, self._time)
         if partition.traits.times is not None:
             yield from self._timestamps(partition.traits.times)
         yield from self._dedup(partition.dedup)
@@ -76,12 +82,23 @@ class Shift:
         return span_row(self._span(span), self._time(time), reason, error)
 
     def _ready_row(self, row: Row) -> Row:
-        """Its owner has no time of its own."""
-        return span_row(self._span(read_row(row)[0])) if row[1] else row
+        """Shift a row whose only times are in its history. One without text has no history."""
+        _, text = row
+        if not text:
+            return row
+        span, _, _, _ = read_row(row)
+        return span_row(self._span(span))
 
     def _prefixed_row(self, row: Row) -> Row:
-        numbers, text = self._ready_row((row[0][8:], row[1]))
-        return row[0][:8] + numbers, text
+        prefixed, text = row
+        numbers, text = self._ready_row((prefixed[_PREFIX_BYTES:], text))
+        return prefixed[:_PREFIX_BYTES] + numbers, text
+
+    def _timed_row(self, queue: ByTime, row: Row) -> Row:
+        """Prefix the row anew. That reads the column of timestamps, which must be shifted first."""
+        prefixed, text = row
+        [timed] = queue._timed([self._ready_row((prefixed[_PREFIX_BYTES:], text))])
+        return timed
 
     def _timestamps(self, column: Column) -> Steps:
         micros = self._micros
@@ -94,9 +111,10 @@ class Shift:
 
     def _dedup(self, index: DedupIndex) -> Steps:
         assert not index._first_batch, "a decoded index has no expired batches"
-        old, index._batches = index._batches, Pages(index._batches._width)
+        old = index._batches
+        index._batches = Pages(old._width)
         for part in old.between(0, old.end):
-            numbers = array("q", part)
+            numbers = array("q", part)  # Two for each batch, of which the first is a time.
             numbers[::2] = array("q", [time + self._micros for time in numbers[::2]])
             index._batches.extend(numbers.tobytes())
             yield
@@ -114,12 +132,14 @@ class Shift:
         if subscription.throttle is not None:
             subscription.throttle.shift(self._micros)
         for sweep in subscription.sweeps:
-            sweep.started, sweep.polled = time(sweep.started), time(sweep.polled)
+            sweep.started = time(sweep.started)
+            sweep.polled = time(sweep.polled)
         requests = subscription.lease_requests
         for some in batches(list(requests.items())):
             requests.update({name: (first, stop, time(at)) for name, (first, stop, at) in some})
             yield
-        dead, delayed = subscription.dead, subscription.delayed
+        dead = subscription.dead
+        delayed = subscription.delayed
         dead._rows = yield from rewritten(dead._rows, SpanRows(), self._row)
         delayed._spans = yield from rewritten(delayed._spans, SpanRows(), self._row)
         order = PackedRows(retries._DUE.size)
@@ -128,7 +148,8 @@ class Shift:
         yield from self._deliveries(subscription.in_flight)
 
     def _due_row(self, row: Row) -> Row:
-        due, start = retries._DUE.unpack(row[0])
+        numbers, _ = row
+        due, start = retries._DUE.unpack(numbers)
         return retries._due_row(self._time(due), start)
 
     def _ready(self, queue: ReadyQueue) -> Steps:
@@ -151,22 +172,21 @@ class Shift:
             assert isinstance(queue, ByTime), "there is no other ordering"
             queue._by_offset = yield from rewritten(queue._by_offset, SpanRows(), row)
             by_time = PackedRows(queue._by_time._key_bytes)
-            queue._by_time = yield from rewritten(
-                queue._by_time, by_time, lambda old: queue._timed([row((old[0][8:], old[1]))])[0]
-            )
+            timed_row = partial(self._timed_row, queue)
+            queue._by_time = yield from rewritten(queue._by_time, by_time, timed_row)
 
     def _lists(self, lists: Iterable[list[Span]]) -> Steps:
         places = ((spans, at) for spans in lists for at in range(len(spans)))
-        while some := list(islice(places, STEP_ROWS)):
+        for some in batches(places, STEP_ROWS):
             for spans, at in some:
                 spans[at] = self._span(spans[at])
             yield
 
     def _deliveries(self, in_flight: Deliveries) -> Steps:
-        rows, time = in_flight._rows, self._time
-        in_flight._expiries = []
-        positions = rows.positions()
-        while some := list(islice(positions, STEP_ROWS)):
+        rows = in_flight._rows
+        time = self._time
+        in_flight._expiries = []  # `note_deadline` fills it again.
+        for some in batches(rows.positions(), STEP_ROWS):
             for at in some:
                 for column in deliveries._SINCE, deliveries._DEADLINE:
                     rows.set(at, column, time(rows.value(at, column)))
@@ -174,7 +194,8 @@ class Shift:
             yield
         for flights in batches(in_flight._objects.items()):
             for delivery, flight in flights:
-                flight.since, flight.deadline = time(flight.since), time(flight.deadline)
+                flight.since = time(flight.since)
+                flight.deadline = time(flight.deadline)
                 in_flight.note_deadline(delivery, flight.deadline)
             yield
         yield from self._lists(flight.held for flight in in_flight._objects.values())
@@ -182,10 +203,9 @@ class Shift:
             yield from self._stored(in_flight.stored)
 
     def _stored(self, stored: StoredDeliveries) -> Steps:
-        since, deadline = 2, 4
-        yield from rewrite_column(stored._heads, since, self._time)
-        yield from rewrite_column(stored._heads, deadline, self._time)
-        yield from rewrite_column(stored._by_deadline, 0, self._time)
+        yield from rewrite_column(stored._heads, _SINCE_IN_HEAD, self._time)
+        yield from rewrite_column(stored._heads, _DEADLINE_IN_HEAD, self._time)
+        yield from rewrite_column(stored._by_deadline, SORT_COLUMN, self._time)
         spans = PackedRows(stored._spans._key_bytes)
         stored._spans = yield from rewritten(stored._spans, spans, self._prefixed_row)
         stored.leader_changes = [(self._time(now), most) for now, most in stored.leader_changes]

@@ -1,13 +1,12 @@
-"""The steps of a move in the group that the partition leaves."""
+"""The steps of a move in the group that the partition leaves. The package lists the rules."""
 
 from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument
-from raftq.ids import SessionId
 from raftq.machine import Applied, Meta
 from raftq.queue.commands.move import Move
 from raftq.queue.effects import Fenced, Result
 from raftq.queue.journal import DEPARTED, Change
 from raftq.queue.moving import losses
-from raftq.queue.moving.guests import guest_id, new_guest
+from raftq.queue.moving.guests import new_guest
 from raftq.queue.replies import MoveStep, Received, no_partition
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import FoldProgress, Partition
@@ -19,30 +18,47 @@ def has_ended(command: Move) -> InvalidArgument:
     return InvalidArgument(f"move {command.move} of queue {command.queue} has ended")
 
 
+def end_move(state: State, partition: Partition, move: int) -> None:
+    """Make a partition in service refuse the late commands of this move (rule 3)."""
+    state.touch(partition)
+    partition.last_move = max(partition.last_move, move)
+
+
+def _fenced(state: State, command: Move) -> Transit | None:
+    """The partition's record, if this move has it fenced."""
+    transit = state.transits.get(command.key)
+    if transit is None or transit.move != command.move or transit.phase != FENCED:
+        return None
+    return transit
+
+
 def fence(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
-    key = (command.queue, command.partition)
-    if (transit := state.transits.get(key)) is not None:
-        is_retry = (transit.move, transit.phase) == (command.move, FENCED)
-        return Applied(MoveStep(FENCED) if is_retry else has_ended(command))
-    partition = state.partitions.get(key)
+    """Take the partition out of service, so that its state can be copied."""
+    if command.key in state.transits:
+        return Applied(MoveStep(FENCED) if _fenced(state, command) else has_ended(command))
+    partition = state.partitions.get(command.key)
     if partition is None:
-        return Applied(no_partition(*key))
+        return Applied(no_partition(*command.key))
     if command.move <= partition.last_move:
         return Applied(has_ended(command))
-    # Only this cluster can find out whether a shipment has arrived.
+    # Another cluster could not find out whether a shipment has arrived, and would lose or repeat it.
     if command.is_external and any(each.dead.shipment for each in partition.subscriptions.values()):
         text = f"queue {command.queue} is forwarding dead letters; retry"
         return Applied(Busy(text, retry_after=RETRY_SOON_SECONDS))
-    transit = Transit(*key, command.move, FENCED, partition.arrival)
-    transit.since, transit.passed = meta.log_time, partition.line.passed
+    transit = Transit(*command.key, command.move, FENCED, partition.arrival, since=meta.log_time)
+    transit.passed = partition.line.passed
     transit.export = detach(state, partition, command.origin, meta.log_time)
     state.put_transit(transit)
-    return Applied(MoveStep(FENCED), (Fenced(*key),))
+    return Applied(MoveStep(FENCED), (Fenced(*command.key),))
 
 
 def detach(state: State, partition: Partition, origin: int, now: int) -> Export:
-    """Remove the partition and its guests from the state. Other sessions' deliveries get guests."""
-    key, shared = (partition.queue, partition.number), state.shared
+    """Remove the partition and its guests from the state.
+
+    The group's own sessions stay, so a guest takes over for each that holds deliveries of the partition.
+    """
+    key = (partition.queue, partition.number)
+    shared = state.shared
     state.touch(partition)
     state.touch(shared)
     resident = state.guests_in(*key)
@@ -51,12 +67,14 @@ def detach(state: State, partition: Partition, origin: int, now: int) -> Export:
         state.touch(each)
     holders: dict[int, int] = {}
     for subscription in partition.subscriptions.values():
-        for number in sorted(subscription.in_flight.holders()):
-            if number and number not in guests and number not in holders:
-                session = state.sessions[number]
-                holders[number] = guest_id(origin, number, *key)
+        for holder in sorted(subscription.in_flight.holders()):
+            # Leases have the holder 0, and need no session.
+            if holder and holder not in guests and holder not in holders:
+                session = state.sessions[holder]
                 guest = new_guest(Guest(origin, session.id, *key), session.owner, now)
-                _take_over(guests.setdefault(SessionId(holders[number]), guest), session)
+                guest = guests.setdefault(guest.id, guest)  # An earlier move may have made it.
+                _take_over(guest, session)
+                holders[holder] = guest.id
         state.forget_deliveries(subscription)
     for each in resident:
         state.requeueing.pop(each.id, None)
@@ -66,13 +84,20 @@ def detach(state: State, partition: Partition, origin: int, now: int) -> Export:
     state.remove_partition(partition)
     partition.line.change_group(passed=0)
     partition.folding = FoldProgress()
-    moved, times = list(guests.values()), (now, shared.unfinished_tick)
     return Export(
-        partition, moved, holders, shared.next_delivery, shared.lease_key, deleted, *times
+        partition,
+        guests=list(guests.values()),
+        holders=holders,
+        next_delivery=shared.next_delivery,
+        lease_key=shared.lease_key,
+        deleted=deleted,
+        fenced_at=now,
+        unfinished_tick=shared.unfinished_tick,
     )
 
 
 def _take_over(guest: Session, session: Session) -> None:
+    """Copy what a retry needs. Without its stored reply, a retried receive would strand its deliveries."""
     guest.attachment = max(guest.attachment, session.attachment)
     guest.requeueing = session.requeueing or guest.requeueing
     guest.want(session.wanted)
@@ -83,26 +108,25 @@ def _take_over(guest: Session, session: Session) -> None:
 
 def unfence(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
     """Cancel the move. If the fence has not been applied yet, it never will be."""
-    key = (command.queue, command.partition)
-    transit, partition = state.transits.get(key), state.partitions.get(key)
-    if transit is not None and (transit.move, transit.phase) == (command.move, FENCED):
+    transit = _fenced(state, command)
+    if transit is not None:
         return Applied(MoveStep(OPEN), losses.install(state, meta, transit))
+    partition = state.partitions.get(command.key)
     if partition is not None and partition.last_move < command.move:
-        state.touch(partition)
-        partition.last_move = command.move
+        end_move(state, partition, command.move)
     return Applied(MoveStep(GONE if partition is None else OPEN))
 
 
 def depart(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
     """Delete the fenced partition, which is in service elsewhere."""
-    key = (command.queue, command.partition)
-    transit, partition = state.transits.get(key), state.partitions.get(key)
+    partition = state.partitions.get(command.key)
     if partition is not None and partition.last_move < command.move:
         return Applied(InvalidArgument(f"move {command.move} has not fenced queue {command.queue}"))
-    if transit is not None and (transit.move, transit.phase) == (command.move, FENCED):
-        record = Transit(*key, command.move, GONE, transit.arrival)
-        record.since, record.destination = meta.log_time, command.destination
+    transit = _fenced(state, command)
+    if transit is not None:
         assert transit.export is not None, "a fenced partition has its export"
+        record = Transit(*command.key, command.move, GONE, transit.arrival, since=meta.log_time)
+        record.destination = command.destination
         record.passed = transit.passed
         record.audit_us = transit.export.partition.config.audit_retention_us
         state.put_transit(record)
@@ -112,6 +136,7 @@ def depart(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
 
 
 def _record_departure(journal: list[Change], partition: Partition, command: Move) -> None:
+    """Tell the history. That of a message ends here only if it leaves the cluster."""
     if command.destination:
         partition.journal = journal  # It has none if it was fenced before the journal began.
         for subscription in partition.subscriptions.values():
@@ -122,8 +147,9 @@ def _record_departure(journal: list[Change], partition: Partition, command: Move
 
 
 def forget(state: State, _: Meta, command: Move) -> Result[MoveStep]:
-    key = (command.queue, command.partition)
-    if (transit := state.transits.get(key)) is not None and transit.phase == GONE:
+    """Remove the record of a partition that has left, because its queue was deleted."""
+    transit = state.transits.get(command.key)
+    if transit is not None and transit.phase == GONE:
         state.remove_transit(transit)
-        state.note_dropped(*key)
+        state.note_dropped(*command.key)  # From now on, this refuses a late BEGIN.
     return Applied(MoveStep(GONE))

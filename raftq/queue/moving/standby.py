@@ -1,9 +1,17 @@
 """The steps that keep a standby partition up to date: an import that takes one state after another.
 
+A mirror begins with FOLLOW. For each cut of the primary it sends BATCHES, and then the state, with STAGE,
+PREPARE and SAVE. Once all partitions have saved theirs, the metadata commits the cut as a *generation*.
+The group learns that from CONFIRM, or from the next SAVE or FOLLOW.
+
 Rules:
-1. The `move` of these commands is the *run* of a mirror. FOLLOW admits a higher run, and ends the others.
-2. A state is saved only if it decodes, and all the messages that it needs are here.
-3. The state of the last committed generation stays until a later one is committed.
+
+1. The `move` of these commands is the *run* of a mirror. FOLLOW admits a higher run and ends the others,
+   so that two mirrors never mix their states.
+2. A state is saved only if it decodes, and all the messages that it needs are here. At a promotion the
+   primary may be gone, and nothing can be fetched again.
+3. The state of the last committed generation stays until a later one is committed. Otherwise a promotion
+   would open partitions at different cuts.
 """
 
 from collections.abc import Generator
@@ -14,10 +22,11 @@ from raftq.batch import Buffer
 from raftq.errors import Corrupted, ProducerFenced, QueueNotEmpty, RaftqError
 from raftq.ids import QueueId
 from raftq.machine import Applied, Meta
+from raftq.queue.commands import move
 from raftq.queue.commands.move import Move
-from raftq.queue.effects import Fenced, Result
+from raftq.queue.effects import Result
 from raftq.queue.moving import delta, loading, state_stream
-from raftq.queue.moving.target import lacks_level, progress
+from raftq.queue.moving.target import lacks_level, progress, replace_empty
 from raftq.queue.replies import MoveStep, no_partition
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
@@ -30,48 +39,111 @@ def run_has_ended(queue: int) -> ProducerFenced:
     return ProducerFenced(f"queue {queue} was promoted, or another mirror has taken it over")
 
 
-def _following(state: State, command: Move) -> tuple[Transit, Standby] | None:
-    transit = state.transits.get((command.queue, command.partition))
-    if transit is None or transit.standby is None or transit.move != command.move:
-        return None
-    return transit, transit.standby
-
-
 def follow(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
     """Begin a run. The first one replaces a partition that was never used or promoted."""
-    key = (command.queue, command.partition)
-    transit, partition = state.transits.get(key), state.partitions.get(key)
+    partition = state.partitions.get(command.key)
     if partition is not None:
         if partition.last_move or partition.next_offset:
             return Applied(QueueNotEmpty(f"queue {command.queue} has a partition in service"))
-        transit = Transit(*key, command.move, COPYING, partition.arrival + 1)
-        transit.since, transit.replaced = meta.log_time, (partition.version, partition.config)
+        arrival = partition.arrival + 1
+        first = Transit(*command.key, command.move, COPYING, arrival, since=meta.log_time)
         subscriptions = [each.spec for each in partition.subscriptions.values()]
-        transit.standby = Standby(command.stream, subscriptions)
-        state.put_transit(transit)
-        state.touch(partition)
-        state.remove_partition(partition)
-        return Applied(progress(transit), (Fenced(*key),))
+        first.standby = Standby(source_queue=command.stream, subscriptions=subscriptions)
+        return replace_empty(state, partition, first)
+    transit = state.transits.get(command.key)
     if transit is None:
-        return Applied(no_partition(*key))
-    if (standby := transit.standby) is None or command.move < transit.move:
+        return Applied(no_partition(*command.key))
+    standby = transit.standby
+    if standby is None or command.move < transit.move:
         return Applied(run_has_ended(command.queue))
     if command.move > transit.move:
-        _note_committed(state, transit, standby, command.origin)
+        _note_committed(state, transit, standby, generation=command.origin)
         if standby.saved and not standby.at(standby.committed) and state.has(levels.KEPT_FILES):
             # Without a state, all imported messages are needed, but replicas may have dropped these.
             for each in standby.saved[0].partition.gone(0, transit.copied):
                 transit.offsets.take(*each)
-        # The new run uses the numbers of the generations that its predecessor did not commit.
-        standby.saved = [each for each in standby.saved if each.number <= standby.committed]
-        transit.move, standby.incoming = command.move, None
+        _drop_uncommitted(standby)  # The new run uses their numbers again.
+        transit.move = command.move
     return Applied(progress(transit))
 
 
+def continue_run(state: State, meta: Meta, command: Move, body: Buffer) -> Result[MoveStep]:
+    """Apply STAGE, PREPARE, SAVE or CONFIRM, unless its run has ended (rule 1)."""
+    transit = state.transits.get(command.key)
+    if transit is None or transit.standby is None or transit.move != command.move:
+        return Applied(run_has_ended(command.queue))
+    standby = transit.standby
+    refusal: RaftqError | None = None
+    if command.action == move.STAGE:
+        refusal = _stage(state, transit, standby, command, body)
+    elif command.action == move.PREPARE and standby.incoming is not None:
+        # Otherwise SAVE would decode all of it at once, and pause the node.
+        run(islice(steps(standby.incoming, command.queue), loading.LOAD_STEPS))
+    elif command.action == move.SAVE:
+        refusal = _save(state, meta, transit, standby, command, arrived=body)
+    elif command.action == move.CONFIRM:
+        _note_committed(state, transit, standby, generation=command.origin)
+    return Applied(refusal or progress(transit))
+
+
+def _stage(
+    state: State, transit: Transit, standby: Standby, command: Move, data: Buffer
+) -> Corrupted | None:
+    """Append a part to the incoming state, or begin a newer one. Any other part is ignored."""
+    number = command.stream
+    base_number = command.origin
+    newest = max((each.number for each in (*standby.saved, standby.incoming) if each), default=0)
+    incoming = Generation(number) if number > newest else standby.incoming
+    if incoming is None or incoming.number != number or incoming.size != command.position:
+        return None
+    base = next((each.parts for each in standby.saved if each.number == base_number), [])
+    try:
+        part = delta.expand(data, base)
+    except Corrupted as error:
+        return error.with_traceback(None)
+    state.touch(transit)
+    incoming.parts.append(part)
+    incoming.loading = incoming.loaded = None
+    standby.incoming = incoming
+    return None
+
+
+def _save(
+    state: State, meta: Meta, transit: Transit, standby: Standby, command: Move, *, arrived: Buffer
+) -> RaftqError | None:
+    """Verify the incoming state (rule 2). It replaces an earlier one that was not committed."""
+    incoming = standby.incoming
+    if incoming is None or incoming.number != command.stream:
+        return None
+    run(steps(incoming, transit.queue))
+    if isinstance(incoming.loaded, RaftqError):
+        return incoming.loaded
+    new = incoming.partition
+    compares = bool(command.position)
+    refusal = lacks_level(state, new) or _mismatch(transit, standby, new, compares=compares)
+    if refusal is not None:
+        return refusal
+    _note_committed(state, transit, standby, generation=command.origin)
+    _drop_uncommitted(standby)
+    incoming.shift = command.shift
+    incoming.arrived = bytes(arrived).decode(errors="replace").split()
+    standby.saved.append(incoming)
+    transit.since = meta.log_time
+    transit.optional_below = 0
+    return None
+
+
+def _drop_uncommitted(standby: Standby) -> None:
+    standby.saved = [each for each in standby.saved if each.number <= standby.committed]
+    standby.incoming = None
+
+
 def _note_committed(state: State, transit: Transit, standby: Standby, generation: int) -> None:
+    """Free what only the generations before this one need (rule 3)."""
     state.touch(transit)
     standby.committed = max(standby.committed, generation)
-    if (current := standby.at(standby.committed)) is not None:
+    current = standby.at(standby.committed)
+    if current is not None:
         del standby.saved[: standby.saved.index(current)]
         transit.offsets.forget_below(current.partition.line.needed_from)
         # Otherwise the gaps between imported batches would pile up behind an old message.
@@ -80,91 +152,29 @@ def _note_committed(state: State, transit: Transit, standby: Standby, generation
             transit.offsets.include(*each)
 
 
-def confirm(state: State, _: Meta, command: Move) -> Result[MoveStep]:
-    """Free what only earlier generations need."""
-    if (found := _following(state, command)) is None:
-        return Applied(run_has_ended(command.queue))
-    _note_committed(state, *found, command.origin)
-    return Applied(progress(found[0]))
+def _mismatch(
+    transit: Transit, standby: Standby, new: Partition, *, compares: bool
+) -> Corrupted | None:
+    """Why the new state does not fit the batches here, if it does not.
 
-
-def stage(state: State, command: Move, data: Buffer) -> Result[MoveStep]:
-    """Add a part to the incoming state. One that does not continue it is ignored."""
-    if (found := _following(state, command)) is None:
-        return Applied(run_has_ended(command.queue))
-    (transit, standby), number = found, command.stream
-    known = [each.number for each in (*standby.saved, standby.incoming) if each]
-    incoming = standby.incoming if number <= max(known, default=0) else Generation(number)
-    if incoming is not None and (incoming.number, incoming.size) == (number, command.position):
-        base = next((each.parts for each in standby.saved if each.number == command.origin), [])
-        try:
-            part = delta.expand(data, base)
-        except Corrupted as error:
-            return Applied(error.with_traceback(None))
-        state.touch(transit)
-        incoming.parts.append(part)
-        incoming.loading = incoming.loaded = None
-        standby.incoming = incoming
-    return Applied(progress(transit))
-
-
-def prepare(state: State, _: Meta, command: Move) -> Result[MoveStep]:
-    """Decode some of the incoming state, so that SAVE has little left to do."""
-    if (found := _following(state, command)) is None:
-        return Applied(run_has_ended(command.queue))
-    if (incoming := found[1].incoming) is not None:
-        run(islice(steps(incoming, command.queue), loading.LOAD_STEPS))
-    return Applied(progress(found[0]))
-
-
-def save(state: State, meta: Meta, command: Move, arrived: Buffer) -> Result[MoveStep]:
-    """Verify the incoming state. It replaces an earlier one that was not committed."""
-    if (found := _following(state, command)) is None:
-        return Applied(run_has_ended(command.queue))
-    transit, standby = found
-    if (incoming := standby.incoming) is None or incoming.number != command.stream:
-        return Applied(progress(transit))
-    run(steps(incoming, transit.queue))
-    if isinstance(incoming.loaded, RaftqError):
-        return Applied(incoming.loaded)
-    if refusal := lacks_level(state, incoming.partition):
-        return Applied(refusal)
-    if problem := _problem(transit, standby, incoming.partition, compares=bool(command.position)):
-        return Applied(Corrupted(problem))
-    _note_committed(state, transit, standby, command.origin)
-    incoming.shift = command.shift
-    incoming.arrived = bytes(arrived).decode(errors="replace").split()
-    standby.saved = [*(e for e in standby.saved if e.number <= standby.committed), incoming]
-    standby.incoming, transit.since, transit.optional_below = None, meta.log_time, 0
-    return Applied(progress(transit))
-
-
-def _problem(transit: Transit, standby: Standby, new: Partition, *, compares: bool) -> str | None:
-    """`compares` also finds acks that a recovery of the primary has undone, whose messages may be gone."""
+    `compares` also finds acks that a recovery of the primary has undone, whose messages may be gone.
+    """
     assert transit.replaced is not None, "a standby has replaced an empty partition"
-    if new.number != transit.number or new.config.differs_in_order(transit.replaced[1]):
-        return "the state belongs to another partition, or to another kind of queue"
+    if new.number != transit.number or new.config.differs_in_order(transit.replaced.config):
+        return Corrupted(loading.FOREIGN_STATE)
     if new.next_offset < transit.copied:
-        return f"the state ends at offset {new.next_offset}, and the copy at {transit.copied}"
+        text = f"the state ends at offset {new.next_offset}, and the copy at {transit.copied}"
+        return Corrupted(text)
     absent = list(transit.offsets.missing(new.line.needed_from, new.next_offset))
     if compares and standby.saved:
         old = standby.saved[0].partition
         absent += old.gone(old.line.needed_from, old.next_offset)
-    for start, stop in absent:
-        if not new.may_lack(start, stop):
-            return f"the copy lacks messages between offsets {start} and {stop - 1}"
-    return None
+    return loading.lacks_messages(new, absent)
 
 
 def steps(generation: Generation, queue: QueueId) -> Steps:
-    """The rest of the decoding."""
-    while generation.loaded is None:
-        generation.loading = generation.loading or _decode(generation.parts, queue)
-        try:
-            next(generation.loading)
-        except StopIteration as end:
-            generation.loading, generation.loaded = None, end.value
-        yield
+    """The rest of a generation's decoding."""
+    return loading.resume(generation, lambda: _decode(generation.parts, queue))
 
 
 def _decode(parts: list[bytes], queue: QueueId) -> Generator[None, None, Partition | RaftqError]:

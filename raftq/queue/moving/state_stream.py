@@ -46,7 +46,7 @@ def needed_level(parts: Iterable[bytes]) -> int:
 
 
 def encode(export: Export) -> Iterator[bytes]:
-    """A piece per step. An empty piece is only a pause."""
+    """The stream, a piece per step. The first step captures the state, and an empty piece is only a pause."""
     item = Captured(_KIND, encoding.export_values(export), levels.CHUNKED_SNAPSHOTS.level)
     whole = xxh3_64()
     version = _version_for(export.partition)
@@ -75,8 +75,9 @@ def with_losses(stream: Iterator[bytes], lost: Iterable[tuple[int, int]]) -> Ite
 
 
 def decode(parts: Iterable[bytes]) -> Generator[None, None, Export]:
-    """Raises: Corrupted, UnsupportedVersion."""
-    whole, last = xxh3_64(), b""
+    """Read a stream in steps, wherever its parts are divided. Raises: Corrupted, UnsupportedVersion."""
+    whole = xxh3_64()
+    last = b""  # These bytes are not hashed yet, because they may be the checksum itself.
 
     def hashed() -> Iterator[bytes]:
         nonlocal last
@@ -90,7 +91,8 @@ def decode(parts: Iterable[bytes]) -> Generator[None, None, Export]:
     try:
         if reader.read(len(_MAGIC)) != _MAGIC:
             raise Corrupted("the data is not the state of a partition")
-        if (version := reader.read(1)[0]) not in _LEVELS:
+        [version] = reader.read(1)
+        if version not in _LEVELS:
             raise UnsupportedVersion(f"a partition's state has version {version}; upgrade raftq")
         values = yield from read_item(reader, *FRAME.unpack(reader.read(FRAME.size)))
         checksum = reader.read(_CHECKSUM_BYTES)

@@ -1,4 +1,4 @@
-"""The steps of a move in the group at which the partition arrives."""
+"""The steps of a move in the group at which the partition arrives. The package lists the rules."""
 
 from itertools import islice
 from struct import Struct
@@ -14,6 +14,7 @@ from raftq.errors import (
     RaftqError,
     UnsupportedVersion,
 )
+from raftq.ids import Index
 from raftq.limits import MAX_PRODUCERS, MAX_SESSIONS
 from raftq.machine import Applied, Commands, Meta
 from raftq.queue.administration.operations import configure
@@ -21,11 +22,11 @@ from raftq.queue.commands.core import Configure
 from raftq.queue.commands.move import Move
 from raftq.queue.effects import Fenced, Result
 from raftq.queue.moving import loading, losses
-from raftq.queue.moving.source import has_ended
+from raftq.queue.moving.source import end_move, has_ended
 from raftq.queue.replies import MoveStep, no_partition
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
-from raftq.queue.state.transit import COPYING, GONE, OPEN, VERIFIED, Export, Transit
+from raftq.queue.state.transit import COPYING, GONE, OPEN, VERIFIED, Export, Replaced, Transit
 
 _RANGE: Final = Struct("<IQ")
 _RANGE_AT: Final = 12
@@ -33,51 +34,59 @@ _RANGE_AT: Final = 12
 
 
 def progress(transit: Transit) -> MoveStep:
+    """The reply that tells the sender where to go on."""
     is_loaded = transit.loaded is not None
     return MoveStep(transit.phase, transit.copied, transit.stream, transit.size, is_loaded)
 
 
-def arriving(state: State, command: Move) -> Transit | None:
+def _arriving(state: State, command: Move) -> Transit | None:
     """The record of this import, unless it has ended or never began."""
-    transit = state.transits.get((command.queue, command.partition))
-    is_ours = transit is not None and transit.move == command.move
-    return transit if transit and is_ours and transit.phase in (COPYING, VERIFIED) else None
+    transit = state.transits.get(command.key)
+    if transit is None or transit.move != command.move or transit.phase not in (COPYING, VERIFIED):
+        return None
+    return transit
 
 
 def begin(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
-    """An import from another cluster replaces a partition that has never had a message."""
-    if (transit := arriving(state, command)) is not None:
+    """Begin an import. One from another cluster replaces a partition that has never had a message."""
+    transit = _arriving(state, command)
+    if transit is not None:
         return Applied(progress(transit))
-    key = (command.queue, command.partition)
-    known, partition = state.transits.get(key), state.partitions.get(key)
-    if state.was_dropped(*key) or (command.is_external and partition is None and known is None):
-        return Applied(no_partition(*key))
-    if known is not None and (known.phase != GONE or command.move <= known.move):
+    earlier = state.transits.get(command.key)
+    partition = state.partitions.get(command.key)
+    predecessor = earlier or partition
+    if state.was_dropped(*command.key) or (command.is_external and predecessor is None):
+        return Applied(no_partition(*command.key))
+    if earlier is not None and (earlier.phase != GONE or command.move <= earlier.move):
         return Applied(has_ended(command))
     if partition is not None and (command.move <= partition.last_move or not command.is_external):
         return Applied(has_ended(command))
     if partition is not None and partition.next_offset:
-        return Applied(
-            QueueNotEmpty(f"queue {command.queue} has had messages; import into a new one")
-        )
-    arrival = 1 + (known.arrival if known else partition.arrival if partition else 0)
-    if arrival >= MAX_ARRIVAL:
+        text = f"queue {command.queue} has had messages; import into a new one"
+        return Applied(QueueNotEmpty(text))
+    arrival = 1 if predecessor is None else predecessor.arrival + 1
+    if arrival >= MAX_ARRIVAL:  # The last number is kept for ABORT.
         text = f"a partition moves into one group at most {MAX_ARRIVAL - 1} times; choose another group"
         return Applied(InvalidArgument(text))
-    transit = Transit(*key, command.move, COPYING, arrival)
-    transit.since = meta.log_time
+    transit = Transit(*command.key, command.move, COPYING, arrival, since=meta.log_time)
+    if partition is not None:
+        return replace_empty(state, partition, transit)
     state.put_transit(transit)
-    if partition is None:
-        return Applied(progress(transit))
-    transit.replaced = (partition.version, partition.config)
+    return Applied(progress(transit))
+
+
+def replace_empty(state: State, partition: Partition, transit: Transit) -> Result[MoveStep]:
+    """Put an import in the place of an unused partition, whose configuration it will take."""
+    transit.replaced = Replaced(partition.version, partition.config)
+    state.put_transit(transit)
     state.touch(partition)
     state.remove_partition(partition)
-    return Applied(progress(transit), (Fenced(*key),))
+    return Applied(progress(transit), (Fenced(transit.queue, transit.number),))
 
 
 def batches(state: State, _: Meta, command: Move) -> Result[MoveStep]:
-    """Admission has checked the batches that follow; `add_batch` applies each."""
-    transit = arriving(state, command)
+    """Apply the command that heads an entry of batches. Admission has checked those, and `add_batch` applies them."""
+    transit = _arriving(state, command)
     if transit is not None and transit.standby is not None:
         state.touch(transit)
         transit.standby.last_batch = (command.origin, command.stream)
@@ -85,6 +94,7 @@ def batches(state: State, _: Meta, command: Move) -> Result[MoveStep]:
 
 
 def add_batch(state: State, header: bytes) -> Result[None]:
+    """Record that a batch is here. What became of its messages arrives later, with the state."""
     stamp = read_stamp(header)
     transit = state.transits[stamp.queue, stamp.partition]
     assert transit.phase == COPYING, f"{stamp} was admitted to an import that has ended"
@@ -95,11 +105,16 @@ def add_batch(state: State, header: bytes) -> Result[None]:
 
 
 def add_batches(state: State, commands: Commands, start: int) -> int:
-    """Like `add_batch` for the run of one partition's batches from `start`; returns their number."""
-    first = commands[start][0]
+    """Like `add_batch` for the run of one partition's batches from `start`; returns their number.
+
+    Adjacent batches are recorded as one range, [low, high), because each may hold only one message.
+    """
+    first, _ = commands[start]
     add_batch(state, first)
-    transit = state.transits[read_stamp(first)[:2]]
-    prefix, taken = first[:_RANGE_AT], 1
+    stamp = read_stamp(first)
+    transit = state.transits[stamp.queue, stamp.partition]
+    prefix = first[:_RANGE_AT]
+    taken = 1
     low = high = transit.copied
     for header, _ in islice(commands, start + 1, None):
         if not header.startswith(prefix):
@@ -109,7 +124,8 @@ def add_batches(state: State, commands: Commands, start: int) -> int:
             if low < high:
                 transit.offsets.add(low, high)
             low = base_offset
-        high, taken = base_offset + count, taken + 1
+        high = base_offset + count
+        taken += 1
     if low < high:
         transit.offsets.add(low, high)
     transit.copied = high
@@ -117,17 +133,19 @@ def add_batches(state: State, commands: Commands, start: int) -> int:
 
 
 def add_state(state: State, command: Move, data: Buffer) -> Result[MoveStep]:
-    """Data that does not continue the stream is ignored. The reply says where to go on."""
-    transit = arriving(state, command)
+    """Append a part of the encoded state, or ignore it if it is not the next one."""
+    transit = _arriving(state, command)
     if transit is None:
         return Applied(has_ended(command))
     state.touch(transit)
     if transit.phase == COPYING and command.stream != transit.stream and not command.position:
-        fresh = Transit(transit.queue, transit.number, transit.move, COPYING, transit.arrival)
-        for name in ("parts", "size", "shift", "loaded_at", "loading", "loaded"):
-            setattr(transit, name, getattr(fresh, name))
+        # Replicas encode one state differently, so the parts from two leaders must not be joined.
         transit.stream = command.stream
-    is_next = (command.stream, command.position) == (transit.stream, transit.size)
+        transit.parts = []
+        transit.size = transit.shift = 0
+        transit.loaded_at = Index(0)
+        transit.loading = transit.loaded = None
+    is_next = command.stream == transit.stream and command.position == transit.size
     if is_next and not transit.loaded_at:
         transit.parts.append(bytes(data))
         transit.size += len(data)
@@ -138,13 +156,14 @@ def begin_loading(state: State, meta: Meta, command: Move, transit: Transit) -> 
     """Declare the stream complete. Returns False if another has replaced it."""
     if command.stream == transit.stream and not transit.loaded_at:
         state.touch(transit)
-        transit.shift, transit.loaded_at = command.shift, meta.index
+        transit.shift = command.shift
+        transit.loaded_at = meta.index
     return command.stream == transit.stream
 
 
 def verify(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
-    """After this step the import cannot fail, and nothing about it changes."""
-    transit = arriving(state, command)
+    """Check that the copy is whole and fits into this group. Afterwards the import cannot fail (rule 4)."""
+    transit = _arriving(state, command)
     if transit is None:
         return Applied(has_ended(command))
     if transit.phase == COPYING and begin_loading(state, meta, command, transit):
@@ -153,7 +172,8 @@ def verify(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
             return Applied(export)
         if transit.lost:
             return Applied(Corrupted("the copy has lost messages in a forced recovery"))
-        if refusal := lacks_level(state, export.partition) or _no_room(state, export):
+        refusal = lacks_level(state, export.partition) or _no_room(state, export)
+        if refusal is not None:
             return Applied(refusal)
         state.touch(transit)
         transit.phase = VERIFIED
@@ -161,6 +181,7 @@ def verify(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
 
 
 def lacks_level(state: State, partition: Partition) -> UnsupportedVersion | None:
+    """The refusal of a state that needs a higher feature level. An older replica could not restore it."""
     if partition.is_opted_in and not state.has(levels.REMOVAL):
         return UnsupportedVersion(
             f"the queue has used removal or erasure, which need feature level {levels.REMOVAL.level}; "
@@ -176,39 +197,40 @@ def _no_room(state: State, export: Export) -> QueueFull | None:
     named = sum([each.max_time is None for each in export.partition.producers.values()])
     if named and state.producers + named > MAX_PRODUCERS:
         return QueueFull(f"the target group would exceed its limit of {MAX_PRODUCERS} producers")
+    # Guests may exceed the usual limit, or a group that is full of idle sessions could take no partition.
     if export.guests and len(state.sessions) + len(export.guests) > 2 * MAX_SESSIONS:
         return QueueFull(f"the target group would exceed its limit of {MAX_SESSIONS} sessions")
     return None
 
 
 def activate(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
-    key = (command.queue, command.partition)
-    transit, known = arriving(state, command), state.transits.get(key)
+    """Put the verified copy into service. A retry may find that it has since left or been deleted."""
+    transit = _arriving(state, command)
     if transit is not None and transit.phase == VERIFIED:
         return Applied(MoveStep(OPEN), losses.install(state, meta, transit))
-    if key in state.partitions:
+    if command.key in state.partitions:
         return Applied(MoveStep(OPEN))
-    if state.was_dropped(*key) or (known is not None and known.move > command.move):
+    latest = state.transits.get(command.key)
+    if state.was_dropped(*command.key) or (latest is not None and latest.move > command.move):
         return Applied(MoveStep(GONE))
     return Applied(InvalidArgument(f"move {command.move} has no complete copy in this group"))
 
 
 def abort(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
-    """Cancel the import. If it has not begun yet, it never will."""
-    key = (command.queue, command.partition)
-    transit, known = arriving(state, command), state.transits.get(key)
+    """Cancel the import, and bring back a partition that it replaced. If it has not begun yet, it never will."""
+    transit = _arriving(state, command)
     if transit is not None and transit.replaced:
         state.remove_transit(transit)
-        configure(state, meta, Configure(*key, *transit.replaced))
+        configure(state, meta, Configure(*command.key, *transit.replaced))
         # Offsets start at 0 again, so publishes must not share the arrival of the imported batches.
-        state.partitions[key].arrival = transit.arrival + 1
-    if (partition := state.partitions.get(key)) is not None:
-        state.touch(partition)
-        partition.last_move = max(partition.last_move, command.move)
+        state.partitions[command.key].arrival = transit.arrival + 1
+    partition = state.partitions.get(command.key)
+    if partition is not None:
+        end_move(state, partition, command.move)
         return Applied(MoveStep(OPEN))
-    is_newer = known is None or (known.phase == GONE and known.move < command.move)
-    if (transit or is_newer) and not state.was_dropped(*key):
-        record = Transit(*key, command.move, GONE, known.arrival if known else 0)
-        record.since = meta.log_time
-        state.put_transit(record)
+    latest = state.transits.get(command.key)
+    is_before_begin = latest is None or (latest.phase == GONE and latest.move < command.move)
+    if (transit or is_before_begin) and not state.was_dropped(*command.key):
+        arrival = latest.arrival if latest else 0
+        state.put_transit(Transit(*command.key, command.move, GONE, arrival, since=meta.log_time))
     return Applied(MoveStep(GONE))

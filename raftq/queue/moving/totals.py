@@ -6,7 +6,10 @@ from raftq.queue.state.partition import Partition
 
 
 def totals_digest(partition: Partition) -> int:
-    """Equal before and after a move, and never 0. It takes no time per message."""
+    """A number that is equal before and after a move, and never 0. It takes no time per message.
+
+    Logs store it, so a change to these tuples would fail the audit of every earlier move.
+    """
     subscriptions = [
         (
             name,

@@ -45,7 +45,7 @@ from raftq.queue.state.sessions import Session
 from raftq.queue.state.standby import Generation, Standby
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.timers import Timers
-from raftq.queue.state.transit import Export, Transit
+from raftq.queue.state.transit import Export, Replaced, Transit
 from raftq.queue.structures.chunks import Chunks, Steps, batches, run
 from raftq.queue.structures.ranges import RangeSet
 from raftq.queue.structures.spans import ROWS_PER_SPAN
@@ -233,7 +233,7 @@ def _transit(transit: Transit) -> list[Any]:
         transit.export and export_values(transit.export),
         transit.offsets.chunks(),
         Chunks(transit.parts.copy()),
-        replaced and [replaced[0], replaced[1].to_map()],
+        replaced and [replaced.version, replaced.config.to_map()],
         *([_standby(transit.standby)] if transit.standby else []),
         *extensions.encode(extensions.TRANSIT, transit),
     ]
@@ -327,7 +327,9 @@ def _read_transit(values: Any) -> Generator[None, None, Transit]:
         transit.export = yield from read_export(export)
     yield from transit.offsets.restore(*offsets)
     transit.parts = list(stream.parts)
-    transit.replaced = replaced and (replaced[0], QueueConfig.from_map(replaced[1]))
+    if replaced:
+        version, config = replaced
+        transit.replaced = Replaced(version, QueueConfig.from_map(config))
     transit.standby = _read_standby(*standby) if standby else None
     yield from extensions.restore(extensions.TRANSIT, transit, added)
     return transit

@@ -39,12 +39,21 @@ class Export(NamedTuple):
     holders: dict[int, int]
     """The guest that takes over the deliveries of each of the group's own sessions."""
     next_delivery: int
+    """The group's next delivery id."""
     lease_key: bytes
+    """The key with which the group signs handles."""
     deleted: dict[str, int]
     """The queue's row of `Shared.deleted`, if this was its last partition in the group."""
     fenced_at: int
     unfinished_tick: int
     """That of `Shared`: receives must go on allowing for the timers that it left due."""
+
+
+class Replaced(NamedTuple):
+    """The settings of the unused partition whose place an import has taken."""
+
+    version: int
+    config: QueueConfig
 
 
 class Transit:
@@ -79,14 +88,22 @@ class Transit:
     )
 
     def __init__(
-        self, queue: QueueId, number: PartitionNumber, move: int, phase: str, arrival: int
+        self,
+        queue: QueueId,
+        number: PartitionNumber,
+        move: int,
+        phase: str,
+        arrival: int,
+        *,
+        since: int = 0,
     ) -> None:
         self.queue = queue
         self.number = number
         self.move = move
         self.phase = phase
         self.arrival = arrival
-        self.since = 0
+        """How many imports of the partition this group has begun."""
+        self.since = since
         """The log time at which it was fenced, began to arrive or left."""
         self.destination = ""
         """The cluster to which it has gone, if that is another."""
@@ -106,14 +123,17 @@ class Transit:
         self.optional_below = 0
         """Until a standby saves its next state, replicas may lack imported messages below this."""
         self.stream = 0
+        """Identifies the encoding of the state that `parts` belong to."""
         self.parts: list[bytes] = []
         """The encoded state, as far as it has arrived."""
         self.size = 0
+        """The bytes in `parts`."""
         self.shift = 0
+        """This group's log time less the source's."""
         self.loaded_at = Index(0)
         """The index of the first LOAD or VERIFY, after which `parts` and `shift` are final."""
-        self.replaced: tuple[int, QueueConfig] | None = None
-        """In an import from another cluster, the version and configuration of the queue here."""
+        self.replaced: Replaced | None = None
+        """Set in an import from another cluster. Updates of the queue here change it."""
         self.standby: Standby | None = None
         """Set in a standby queue. `move` is then the run of its mirror, and the phase is COPYING."""
         self.loading: Generator[None, None, Export | RaftqError] | None = None

@@ -73,10 +73,10 @@ class Chunks:
     """What a digest covers at level 3, a piece per step. Joined, it must not depend on boundaries."""
 
 
-def batches(rows: Iterable[Value]) -> Iterator[list[Value]]:
-    """The elements of an array from a snapshot, in lists that take one step each."""
+def batches(rows: Iterable[Value], size: int | None = None) -> Iterator[list[Value]]:
+    """The rows in lists that take one step each: of `size`, or else of `BATCH_ROWS`."""
     remaining = iter(rows)
-    while batch := list(islice(remaining, BATCH_ROWS)):
+    while batch := list(islice(remaining, size or BATCH_ROWS)):
         yield batch
 
 
