@@ -60,7 +60,8 @@ from raftq.queue.consuming import (
     settle,
     transactions,
 )
-from raftq.queue.consuming.deliver import begin_command, deliver, held_deliveries
+from raftq.queue.consuming.deliver import deliver, held_deliveries
+from raftq.queue.consuming.numbering import begin_command
 from raftq.queue.effects import Effect, Result
 from raftq.queue.journal import Change
 from raftq.queue.moving import backups, dispatch, guests, loading, losses, standby, target

@@ -1,7 +1,7 @@
 """Tells what applying an entry will reply, for the few kinds of entry where that is certain.
 
 Those are plain publishes and acks, followed by at most one DELIVER, or a lone append.
-Each part of the prediction is next to the code that it predicts. Everything is an allow-list:
+Each part of the prediction is in the package of the code that it predicts. Everything is an allow-list:
 another kind of command, or a queue option that `QueueConfig.is_predictable` does not name,
 means no prediction.
 
@@ -15,8 +15,8 @@ from raftq.queue.commands import By, Deliver, layout, peek
 from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.core import Ack
 from raftq.queue.commands.reader import decode
-from raftq.queue.consuming.deliver import Arrivals, is_new_command, predict_deliver
-from raftq.queue.consuming.settle import predict_ack
+from raftq.queue.consuming.numbering import is_new_command
+from raftq.queue.consuming.predictions import Arrivals, predict_ack, predict_deliver
 from raftq.queue.consuming.transactions import committed
 from raftq.queue.producing.publish import predict_publish
 from raftq.queue.state.group import State
@@ -29,7 +29,7 @@ def predict(state: State, meta: Meta, commands: Commands) -> list[object] | None
     if len(commands) == 2 and commands[0][0][0] == layout.COMMIT:
         commit = decode(commands[0][0])
         assert isinstance(commit, Commit)
-        return None if commit.items else [committed(meta, commit), None]
+        return None if commit.items else [committed(meta.index, commit.stamps), None]
     replies: list[object] = [None] * len(commands)
     arrivals: Arrivals = {}
     acks: list[int] = []

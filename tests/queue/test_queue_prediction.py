@@ -13,7 +13,7 @@ from raftq.machine import Admitted, Meta
 from raftq.queue import commands
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.config import _PREDICTABLE_OPTIONS, QueueConfig
-from raftq.queue.consuming import deliver, overdue
+from raftq.queue.consuming import deliver, overdue, predictions
 from raftq.queue.replies import Delivered, Settled
 
 
@@ -183,7 +183,7 @@ class RandomEntries:
     "seed", [*range(4), *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 60))]
 )
 def test_random_entries_are_predicted_exactly_or_not_at_all(seed, monkeypatch):
-    for module in (deliver, overdue) if seed % 5 == 3 else ():
+    for module in (deliver, overdue, predictions) if seed % 5 == 3 else ():
         monkeypatch.setattr(module, "MAX_IN_FLIGHT_MESSAGES", 20)
     entries, seen = RandomEntries(seed), Counter()
     for _ in range(250):

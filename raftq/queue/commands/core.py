@@ -41,6 +41,8 @@ DeliveryKey = tuple[int, int, str, int]
 """An item without its offsets. The id alone is ambiguous: a move brings in another group's ids."""
 DELIVERY_OF: Final = itemgetter(slice(Item._fields.index("start")))
 """The `DeliveryKey` of an item."""
+SUBSCRIPTION_OF: Final = itemgetter(slice(Item._fields.index("delivery")))
+"""Its queue, partition and subscription."""
 
 
 class Tick(NamedTuple):

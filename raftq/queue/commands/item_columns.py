@@ -1,17 +1,23 @@
-"""Decodes many ranges of one delivery by column. Mixed priorities make about one range per message."""
+"""The items of a large command, in forms that create an `Item` only on demand.
+
+Mixed priorities make about one item per message, and an ack of those reads only the offsets.
+"""
 
 from array import array
-from collections.abc import Iterator
-from itertools import repeat
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby, repeat
 from operator import lt
 from typing import Final
 
-from raftq.queue.commands.core import DeliveryKey, Item
+from raftq.queue.commands.core import DELIVERY_OF, DeliveryKey, Item, ItemFields
 from raftq.queue.commands.layout import ITEM_STRUCT
 from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.structures.lazy_tuple import LazyTuple
 
+BULK_ITEMS: Final = 8
+"""From this many items on, a command tries to handle them together."""
 ITEMS_MIN: Final = 32
+"""From this many on, it tries to decode them by column."""
 
 # An item in 32-bit words: five name the delivery, and each offset takes two.
 _WORDS: Final = ITEM_STRUCT.size // 4
@@ -36,7 +42,50 @@ class ItemColumns(LazyTuple[Item]):
     def _create(self) -> Iterator[Item]:
         queue, partition, name, number = self.delivery
         same = repeat(queue), repeat(partition), repeat(name), repeat(number)
-        return map(tuple.__new__, repeat(Item), zip(*same, self.starts, self.stops, strict=False))
+        return _as_items(zip(*same, self.starts, self.stops, strict=False))
+
+
+class ItemRows(LazyTuple[Item]):
+    """Items of any deliveries."""
+
+    __slots__ = ("fields",)
+
+    def __init__(self, fields: list[ItemFields]) -> None:
+        super().__init__()
+        self.fields = fields
+
+    def __len__(self) -> int:
+        return len(self.fields)
+
+    def _create(self) -> Iterator[Item]:
+        return _as_items(self.fields)
+
+
+def _as_items(rows: Iterable[ItemFields]) -> Iterator[Item]:
+    return map(tuple.__new__, repeat(Item), rows)
+
+
+def items_from(rows: list[ItemFields]) -> Sequence[Item]:
+    return ItemRows(rows) if len(rows) >= BULK_ITEMS else [tuple.__new__(Item, row) for row in rows]
+
+
+def fields_of(items: Sequence[Item]) -> Sequence[ItemFields]:
+    return items.fields if type(items) is ItemRows else items
+
+
+def by_delivery(items: Sequence[Item]) -> Iterator[Sequence[Item]]:
+    """The items in order, in parts. A run of `BULK_ITEMS` or more of one delivery is an `ItemColumns`."""
+    if type(items) is ItemColumns or len(items) < BULK_ITEMS:
+        yield items
+        return
+    for delivery, group in groupby(fields_of(items), DELIVERY_OF):
+        run = list(group)
+        if len(run) < BULK_ITEMS:
+            yield items_from(run)
+        else:
+            starts = [start for _, _, _, _, start, _ in run]
+            stops = [stop for _, _, _, _, _, stop in run]
+            yield ItemColumns(delivery, starts, stops)
 
 
 def read_columns(encoded: bytes, names: list[str]) -> ItemColumns | None:

@@ -39,7 +39,7 @@ from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.core import Item, Taker
 from raftq.queue.commands.forward import Forward, SetMissingTarget, Shipment, read_missing_target
 from raftq.queue.commands.holds import SetHold, read_set_hold
-from raftq.queue.commands.item_columns import ITEMS_MIN, read_columns
+from raftq.queue.commands.item_columns import ITEMS_MIN, items_from, read_columns
 from raftq.queue.commands.lead import SetLead, read_set_lead
 from raftq.queue.commands.losses import DiscardLost, read_discard_lost
 from raftq.queue.commands.move import Move, OpenGuest, read_move, read_open_guest
@@ -122,7 +122,7 @@ def _items(header: bytes, extra: int, least: int = 1) -> tuple[By, Sequence[Item
     names, after = read_names(header, end, values[2])
     if values[3] >= ITEMS_MIN and (columns := read_columns(header[begin:end], names)):
         return by, columns, after
-    items: list[Item] = []
+    rows: list[core.ItemFields] = []
     for queue, partition, name, delivery, start, stop in layout.ITEM_STRUCT.iter_unpack(
         header[begin:end]
     ):
@@ -131,8 +131,8 @@ def _items(header: bytes, extra: int, least: int = 1) -> tuple[By, Sequence[Item
                 f"a range of queue {queue}, partition {partition} is empty, too high or unnamed: "
                 f"{start} to {stop}"
             )
-        items.append(tuple.__new__(Item, (queue, partition, names[name], delivery, start, stop)))
-    return by, items, after
+        rows.append((queue, partition, names[name], delivery, start, stop))
+    return by, items_from(rows), after
 
 
 def _read_ack(header: bytes) -> core.Ack:

@@ -1,1 +1,46 @@
-"""Consuming: `deliver`, `settle`, `leases`, `eviction`, `session_commands`, and `transactions` with `pending_settles`."""
+"""Consuming: how a ready message reaches a consumer, and how its delivery ends.
+
+                 DELIVER, LEASE                 ACK, COMMIT
+        ready ------------------> in flight -----------------> settled
+          ^                           |
+          |                           | NACK, timeout, disconnect
+          |                           v
+          +--- at once, or later -- requeue -----------------> dead or discarded
+
+A receive request (a *taker*) gets one *delivery* from each partition that serves it: an id, a deadline,
+and *spans*, which are runs of offsets with the same history. The consumer answers with *items*, each
+a range of one delivery. An item cuts its range out of the spans, and what it does not find there is
+*stale*. A delivery ends with its last span.
+
+For example, delivery 7 holds [0, 10). An ack of [0, 4) leaves [4, 10). At the deadline, a tick requeues
+those six messages with one failure each, and delivery 8 takes them. An ack of [4, 10) for delivery 7
+is now stale, and changes nothing.
+
+Layout
+------
+Read `deliver`, `settle` and `requeueing` first. Imports go downwards only.
+
+    transactions, pending_settles   COMMIT; the leader's check that its acks cannot be stale
+    lease_changes, leases           deliveries without a session
+    session_commands                a session opens, reconnects or disconnects
+    predictions                     the replies that a leader can tell before it applies a command
+    deliver, numbering              DELIVER; applying each command of a session only once
+    limited                         how many messages a receive may take from each partition
+    overdue, receive_limit          which ready messages it must not take; both use `checked_source`
+    settle, bulk_acks               ACK, NACK, EXTEND and START
+    eviction, fairness              making room in a full queue; converting its ready queues
+    requeueing                      retries, dead letters and expiry after a delivery
+    held                            finding and ending a delivery
+
+Rules
+-----
+1. Call `State.touch` before changing a partition, a session or `State.shared`. Otherwise a snapshot
+   in progress would include the change, and the cached digest would miss it.
+2. A message that leaves a delivery for good is reported to `ready_queue.end`, or its key would stay
+   blocked. `Partition.trim` then drops what no subscription needs.
+3. A command that may make messages deliverable returns the effect `Subscription.available`, or
+   waiting receives would not wake.
+4. A new earliest deadline needs a `State.watch_...` call, or no tick would come for it.
+5. Snapshots show how messages are split into spans, and how deliveries are stored. So even a shortcut
+   that changes only that needs a feature level, or replicas of two releases would diverge.
+"""

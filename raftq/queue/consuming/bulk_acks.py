@@ -9,11 +9,9 @@ from itertools import filterfalse
 from operator import le
 
 from raftq.queue.commands.core import Item
+from raftq.queue.commands.item_columns import BULK_ITEMS, ItemColumns, by_delivery
 from raftq.queue.consuming.held import (
-    BULK_ITEMS,
     SCANNED_PER_ITEM,
-    as_columns,
-    by_delivery,
     end_delivery,
     find_for_update,
     prepare_many,
@@ -45,17 +43,16 @@ def ack_in_bulk(
     """
     prepare_many(state, items)
     for run in by_delivery(items):
-        yield from run if len(run) < BULK_ITEMS else _ack_run(state, run, changed)
+        yield from _ack_run(state, run, changed) if type(run) is ItemColumns else run
 
 
 def _ack_run(
-    state: State, run: Sequence[Item], changed: dict[Subscription, Partition]
+    state: State, run: ItemColumns, changed: dict[Subscription, Partition]
 ) -> Sequence[Item]:
     """Settle items of one delivery, and return those that are left."""
-    columns = as_columns(run)
-    starts = columns.starts
-    stops = columns.stops
-    held = find_for_update(state, (*columns.delivery, starts[0], stops[0]))
+    starts = run.starts
+    stops = run.stops
+    held = find_for_update(state, (*run.delivery, starts[0], stops[0]))
     # A journal needs the delivery count of each span, which this does not read.
     if held is None or held.partition.journal is not None or held.partition.config.is_sqs_fifo:
         return run
@@ -85,7 +82,7 @@ def _ack_run(
             subscription.ready_queue.end(start, stop)
     if not (flight.held or flight.stored):
         end_delivery(state, held)
-    return [Item(*columns.delivery, start, stop) for start, stop in others]
+    return [Item(*run.delivery, start, stop) for start, stop in others]
 
 
 def _is_whole_delivery(flight: InFlight, starts: list[int], stops: list[int]) -> bool:

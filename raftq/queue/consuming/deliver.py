@@ -1,14 +1,19 @@
 """Applies DELIVER: serves the takers in order, rotating over partitions.
 
-The leader proposes DELIVER when it expects ready messages, but only apply picks the ranges. So a nack or an
-expiry just before it in the log is taken into account.
+Rules:
+1. The leader proposes DELIVER when it expects ready messages, but only apply picks the ranges. So a
+   nack or an expiry just before it in the log is taken into account.
+2. A retry gets what is left of its original's deliveries, since the response may have been lost.
+   If nothing is left, it runs again.
+3. A taker that gets nothing stores no reply, so it can wait and be proposed again with its number.
+4. Each receive starts behind the partition that served the last one first, so that none starves.
 
-`predict_deliver` repeats the simplest case without changing anything. Keep the two in step.
+`predictions` repeats the simplest case without changing anything. Keep the two in step.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from itertools import repeat
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Final
 
 from raftq import levels
@@ -19,56 +24,27 @@ from raftq.machine import Applied, Meta
 from raftq.queue.commands import By, Deliver, Taker
 from raftq.queue.commands.layout import DELIVER
 from raftq.queue.consuming.limited import take_messages, turns
+from raftq.queue.consuming.numbering import begin_command
 from raftq.queue.consuming.overdue import too_many_in_flight
 from raftq.queue.effects import Effect, Result
 from raftq.queue.ordering.priorities import PriorityQueue
-from raftq.queue.ordering.ready_queue import FifoQueue
-from raftq.queue.replies import Delivered, Delivery, Range, Received, StoredReply, TakerResult
+from raftq.queue.replies import Delivered, Delivery, Range, Received, TakerResult
 from raftq.queue.state import deliveries as in_flight
 from raftq.queue.state.deliveries import InFlight
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.scattered import ScatteredFlight, ScatteredRanges
-from raftq.queue.state.sessions import Session, out_of_window, taken_over, unknown_session
+from raftq.queue.state.sessions import Session
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.suspects import suspicion
 from raftq.queue.structures.ranges import RangeSet
 from raftq.queue.structures.spans import Span
 
-_DELIVERY_COUNT: Final = itemgetter(2)
-_RANGE_FIELDS: Final = itemgetter(0, 1, 2)
+_DELIVERY_COUNT: Final = attrgetter("delivery_count")
+_RANGE_FIELDS: Final = itemgetter(*map(Span._fields.index, Range._fields))
+"""The fields of a span that a reply shows."""
 _SCATTERED_MESSAGES_MIN: Final = 32
-
-Arrivals = dict[Partition, tuple[int, int]]
-"""What an entry publishes before its DELIVER: the number of messages, and a bound on the size of each."""
-
-
-def begin_command(state: State, meta: Meta, kind: int, by: By) -> Session | StoredReply:
-    """Return the session if the command should run, or else its stored reply or error."""
-    session = state.sessions.get(by.session)
-    if session is None:
-        return unknown_session(by.session)
-    if by.attachment != session.attachment:
-        return taken_over(session, by.attachment)
-    state.touch(session)
-    session.used = meta.log_time
-    session.want(by.wanted)
-    refused = out_of_window(session, by)
-    if refused is not None:
-        return refused
-    answered = session.answer(by.number, kind)
-    return session if answered is None else answered
-
-
-def is_new_command(state: State, by: By, earlier: Sequence[By]) -> bool:
-    """Whether `begin_command` is certain to let the command run, after the `earlier` ones of its entry."""
-    session = state.sessions.get(by.session)
-    if session is None or by.attachment != session.attachment or by.number in session.replies:
-        return False
-    for other in earlier:
-        if other.session == by.session and (other.number == by.number or other.wanted > by.number):
-            return False
-    return out_of_window(session, by) is None
+"""For fewer messages, `_take_scattered` does not pay."""
 
 
 def deliver(state: State, meta: Meta, command: Deliver) -> Result[Delivered]:
@@ -78,6 +54,7 @@ def deliver(state: State, meta: Meta, command: Deliver) -> Result[Delivered]:
 
 
 def _serve(state: State, meta: Meta, taker: Taker, effects: list[Effect]) -> TakerResult:
+    """The result for one taker: new deliveries, those of its original, an error, or nothing."""
     by = By(taker.session, taker.attachment, taker.number, taker.wanted)
     begun = begin_command(state, meta, DELIVER, by)
     if isinstance(begun, RaftqError):
@@ -113,13 +90,15 @@ def moved_away(state: State, queue: int) -> RaftqError | None:
     return next((each.error() for each in state.transits.values() if each.queue == queue), None)
 
 
-def _in_rotation(
+def in_rotation(
     state: State, taker: Taker, session: Session, rotation: Mapping[tuple[QueueId, str], int]
 ) -> list[Partition]:
     """The partitions that the taker accepts, starting with the next in the rotation."""
     hosted = state.queues.get(taker.queue, [])
-    if session.guest:  # It leaves with its partition, so it must hold nothing of another.
-        hosted = [each for each in hosted if (each.queue, each.number) == session.guest[2:]]
+    guest = session.guest
+    if guest:  # It leaves with its partition, so it must hold nothing of another.
+        own = (guest.queue, guest.partition)
+        hosted = [each for each in hosted if (each.queue, each.number) == own]
     if taker.partitions:
         accepted = frozenset(taker.partitions)
         hosted = [partition for partition in hosted if partition.number in accepted]
@@ -133,18 +112,22 @@ def _in_rotation(
 def _pick(
     state: State, meta: Meta, session: Session, taker: Taker, effects: list[Effect]
 ) -> list[Delivery]:
-    messages, message_bytes = taker.max_messages, taker.max_bytes
+    """Make a delivery from one partition after another, until the taker has enough."""
+    messages = taker.max_messages
+    message_bytes = taker.max_bytes
     deliveries: list[Delivery] = []
-    hosted = _in_rotation(state, taker, session, state.shared.rotation)
+    hosted = in_rotation(state, taker, session, state.shared.rotation)
     for turn in turns(hosted, taker.subscription, messages):
         partition, subscription, _ = turn
         if not subscription.ready_queue.messages:
             continue
         first = not deliveries
         state.touch(partition)
-        taker_left, is_fragmented = messages, subscription.ready_queue.encoding_cost > 1
+        wanted = messages
+        is_fragmented = subscription.ready_queue.encoding_cost > 1
         held: list[Span] | ScatteredRanges
-        if scattered := _take_scattered(state, partition, subscription, messages, message_bytes):
+        scattered = _take_scattered(state, partition, subscription, messages, message_bytes)
+        if scattered:
             held, messages, message_bytes = scattered
         else:
             held, messages, message_bytes = take_messages(
@@ -154,13 +137,15 @@ def _pick(
             if subscription.deliverable:
                 break  # The next message exceeds the remaining byte budget.
             continue
+
         if is_fragmented:
             # They came from single spans, which `held` may show merged.
-            state.apply_cost += (taker_left - messages) // 2
+            state.apply_cost += (wanted - messages) // 2
         if first:
             state.touch(state.shared)
             if len(state.queues[taker.queue]) > 1:
                 state.shared.rotation[taker.queue, taker.subscription] = partition.number + 1
+
         visibility = taker.visibility_us or partition.config.visibility_timeout_us
         flight = _new_flight(session, held, now=meta.log_time, visibility=visibility)
         if taker.prefetch and state.has(levels.PREFETCH):
@@ -174,86 +159,17 @@ def _pick(
                 attempt = (delivery, session.id, span.delivery_count)
                 partition.record("delivered", subscription, span.start, span.stop, "", attempt)
         subscription.in_flight.add(delivery, flight)
-        subscription.in_flight_messages += taker_left - messages
+        subscription.in_flight_messages += wanted - messages
         if subscription.in_flight_messages > in_flight.CROWDED:
             state.crowded[subscription] = None
         subscription.used = meta.log_time
         state.hold(session, partition, subscription, delivery)
-        end = subscription.in_flight.first_expiry()
-        if end is not None and end.delivery == delivery:
+        earliest = subscription.in_flight.first_expiry()
+        if earliest is not None and earliest.delivery == delivery:
             state.watch_deliveries(partition, subscription)
         if not messages or message_bytes <= 0:
             break
     return deliveries
-
-
-def predict_deliver(
-    state: State, meta: Meta, command: Deliver, arrivals: Arrivals, acks: Sequence[By]
-) -> Delivered | None:
-    """The reply of `deliver` after these publishes and acks; None unless it is certain.
-
-    It is certain if each taker is a new request that gets messages, all of them for the first time,
-    from plain FIFO queues, and well within its byte limit. An ack cannot change what those deliver.
-    """
-    earlier, number = list(acks), state.shared.next_delivery
-    rotation: dict[tuple[QueueId, str], int] = {}
-    taken: dict[Subscription, int] = {}
-    results = []
-    for taker in command.takers:
-        by = By(taker.session, taker.attachment, taker.number, taker.wanted)
-        if not is_new_command(state, by, earlier):
-            return None
-        earlier.append(by)
-        key = (taker.queue, taker.subscription)
-        rotation.setdefault(key, state.shared.rotation.get(key, 0))
-        hosted = _in_rotation(state, taker, state.sessions[taker.session], rotation)
-        picked = _predict_pick(taker, hosted, arrivals, taken)
-        if not picked:
-            return None
-        rotation[key] = picked[0][0].number + 1
-        deliveries = []
-        for partition, found in picked:
-            visibility = taker.visibility_us or partition.config.visibility_timeout_us
-            where = (partition.queue, partition.number, taker.subscription)
-            deliveries.append(
-                Delivery(number, *where, Micros(meta.log_time + visibility), (found,))
-            )
-            number += 1
-        results.append(TakerResult(taker.session, taker.number, tuple(deliveries)))
-    return Delivered(tuple(results))
-
-
-def _predict_pick(
-    taker: Taker, hosted: list[Partition], arrivals: Arrivals, taken: dict[Subscription, int]
-) -> list[tuple[Partition, Range]] | None:
-    """The ranges that `_pick` gives the taker after the messages in `taken`, to which it adds them."""
-    messages, message_bytes = taker.max_messages, taker.max_bytes
-    picked = []
-    for partition in hosted:
-        subscription = partition.subscriptions.get(taker.subscription)
-        if subscription is None or not (partition.is_plain and partition.config.is_predictable):
-            return None
-        ready = subscription.ready_queue
-        if type(ready) is not FifoQueue or subscription.throttle or subscription.sweeps:
-            return None
-        arrived, size_bound = arrivals.get(partition, (0, 0))
-        new = ready.new_range_after(partition.next_offset, arrived)
-        if new is None:
-            return None
-        before = taken.get(subscription, 0)
-        start = new[0] + before
-        count = min(messages, new[1] - start)
-        if not count:
-            continue
-        message_bytes -= count * max(size_bound, partition.sizes.size_bound)
-        # The first message of a receive may exceed the byte limit.
-        fits = message_bytes > 0 or taker.max_messages == 1
-        if not fits or subscription.in_flight_messages + before >= MAX_IN_FLIGHT_MESSAGES:
-            return None
-        messages -= count
-        taken[subscription] = before + count
-        picked.append((partition, Range(start, start + count, 1)))
-    return picked
 
 
 def _take_scattered(
@@ -263,7 +179,7 @@ def _take_scattered(
     messages: int,
     message_bytes: int,
 ) -> tuple[ScatteredRanges, int, int] | None:
-    """A faster `take_ready` for many new messages with priorities; None if it does not apply.
+    """A faster `take_messages` for many new messages with priorities; None if it does not apply.
 
     It splits them into other spans, which snapshots show, so it depends on the feature level.
     """
@@ -273,16 +189,11 @@ def _take_scattered(
     if not state.has(levels.BULK_PRIORITIES):
         return None
     count = min(messages, ready_queue.messages)
-    is_guarded = (
-        state.shared.unfinished_tick or subscription.in_flight_messages >= MAX_IN_FLIGHT_MESSAGES
-    )
-    if (
-        count < _SCATTERED_MESSAGES_MIN
-        or is_guarded
-        or subscription.is_joining
-        or subscription.throttle
-    ):
+    if count < _SCATTERED_MESSAGES_MIN or subscription.throttle:
         return None
+    is_full = subscription.in_flight_messages >= MAX_IN_FLIGHT_MESSAGES
+    if is_full or state.shared.unfinished_tick or subscription.is_joining:
+        return None  # This would bypass the rules of `overdue`.
     found = ready_queue.take_new(partition.sizes, messages=count, message_bytes=message_bytes)
     if found is None:
         return None
@@ -321,6 +232,7 @@ def held_deliveries(
 def _as_delivery(
     partition: Partition, subscription: Subscription, number: int, flight: InFlight
 ) -> Delivery:
+    """A delivery as a reply shows it, with its ranges in the order in which to handle them."""
     where = (partition.queue, partition.number, subscription.name)
     if isinstance(flight, ScatteredFlight) and flight.whole is not None:
         # A copy, so that the delivery does not keep the ranges that the reply builds.
@@ -328,7 +240,7 @@ def _as_delivery(
         return Delivery(number, *where, Micros(flight.deadline), whole)
     held = subscription.ready_queue.in_delivery_order(flight.held)
     ranges = tuple(map(tuple.__new__, repeat(Range), map(_RANGE_FIELDS, held)))
-    if sum(map(_DELIVERY_COUNT, held)) == len(held):
+    if sum(map(_DELIVERY_COUNT, held)) == len(held):  # All are delivered for the first time.
         return Delivery(number, *where, Micros(flight.deadline), ranges)
     suspicions: tuple[int, ...] = ()
     if flight.started is not None and any(span.history for span in flight.held):

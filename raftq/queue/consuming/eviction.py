@@ -17,6 +17,7 @@ _FEW_RETRIES: Final = 64
 EVICTED_SPANS = 200
 """The spans, over all subscriptions, that one step visits."""
 NO_EXCESS: Final = (0, 0)
+"""An excess is a number of messages and a number of bytes."""
 
 
 def is_over(partition: Partition) -> bool:
@@ -26,19 +27,26 @@ def is_over(partition: Partition) -> bool:
 
 def excess(partition: Partition, allowed: tuple[int, int] = NO_EXCESS) -> tuple[int, int]:
     """Messages and bytes beyond the limits, less those `allowed`."""
+    allowed_messages, allowed_bytes = allowed
     messages_max = partition.config.messages_share(partition.number)
     bytes_max = partition.config.bytes_share(partition.number)
     return (
-        max(partition.backlog.messages - messages_max - allowed[0], 0) if messages_max else 0,
-        max(partition.backlog.message_bytes - bytes_max - allowed[1], 0) if bytes_max else 0,
+        max(partition.backlog.messages - messages_max - allowed_messages, 0) if messages_max else 0,
+        max(partition.backlog.message_bytes - bytes_max - allowed_bytes, 0) if bytes_max else 0,
     )
 
 
 def _in_flight(partition: Partition) -> RangeSet:
-    """Without the stored deliveries, which have an index by offset."""
+    """The offsets in flight, without the stored deliveries, which have an index by offset."""
     subscriptions = partition.subscriptions.values()
     flights = (flight for each in subscriptions for _, flight in each.in_flight.loose())
-    return union(span[:2] for flight in flights for span in flight.held)
+    return union((span.start, span.stop) for flight in flights for span in flight.held)
+
+
+def _oldest_ready(partition: Partition) -> int:
+    """The lowest offset that is ready in any subscription, or else the partition's end."""
+    oldest = [each.ready_queue.oldest() for each in partition.subscriptions.values()]
+    return min([offset for offset in oldest if offset is not None], default=partition.next_offset)
 
 
 def _evictable(partition: Partition, start: int, in_flight: RangeSet) -> Iterator[tuple[int, int]]:
@@ -46,26 +54,25 @@ def _evictable(partition: Partition, start: int, in_flight: RangeSet) -> Iterato
 
     They ascend, may touch, and are found on demand.
     """
-    subscriptions, end = partition.subscriptions.values(), partition.next_offset
+    subscriptions = partition.subscriptions.values()
+    end = partition.next_offset
     start = partition.line.skip_unneeded(start)
     if any(each.delayed_messages > _FEW_RETRIES or each.in_flight.stored for each in subscriptions):
-        oldest = [each.ready_queue.oldest() for each in subscriptions]
-        start = max(start, min([offset for offset in oldest if offset is not None], default=end))
-    held = merge(
-        in_flight.covered(start, end),
-        *(
-            each.in_flight.stored.ranges(start, end)
-            for each in subscriptions
-            if each.in_flight.stored
-        ),
-        partition.timers.scheduled.waiting.covered(start, end),
-    )
+        start = max(start, _oldest_ready(partition))
+    stores = [each.in_flight.stored for each in subscriptions]
+    stored = [store.ranges(start, end) for store in stores if store]
+    scheduled = partition.timers.scheduled.waiting.covered(start, end)
+    held = merge(in_flight.covered(start, end), *stored, scheduled)
     yield from _without(_not_retrying(partition, start), held, end)
 
 
 def _not_retrying(partition: Partition, start: int) -> Iterator[tuple[int, int]]:
-    """The ranges from `start` on that count and wait for no retry. What lies between is not scanned again."""
-    subscriptions, end = partition.subscriptions.values(), partition.next_offset
+    """The ranges from `start` on that count against the limits and wait for no retry.
+
+    What lies between them is remembered, or every publish to a full queue would scan it again.
+    """
+    subscriptions = partition.subscriptions.values()
+    end = partition.next_offset
     known = partition.backlog.unevictable
     while (start := known.first_missing(start)) < end:
         stop, _ = next(known.covered(start, end), (end, end))
@@ -105,9 +112,9 @@ def evictable(partition: Partition) -> Iterator[tuple[int, int]]:
 
 def step_end(partition: Partition, start: int) -> int:
     """The offset up to which one step from `start` may evict."""
-    subscriptions, stop = partition.subscriptions.values(), partition.next_offset
-    oldest = [each.ready_queue.oldest() for each in subscriptions]
-    start = max(start, min([offset for offset in oldest if offset is not None], default=stop))
+    subscriptions = partition.subscriptions.values()
+    stop = partition.next_offset
+    start = max(start, _oldest_ready(partition))
     most = EVICTED_SPANS // len(subscriptions) or 1
     for each in subscriptions:
         stop = each.reach(start, stop, partition.timers.scheduled.waiting, most)
@@ -119,26 +126,30 @@ def evict(
 ) -> list[Effect]:
     """Evict the oldest ready messages below an offset, until no more than the `allowed` excess is left."""
     effects: list[Effect] = []
-    only = list(partition.subscriptions.values())
-    if len(only) == 1 and not only[0].delayed_messages:
+    subscriptions = list(partition.subscriptions.values())
+    if len(subscriptions) == 1 and not subscriptions[0].delayed_messages:
         # Every message that is not in flight is ready, and the ready queue knows the oldest.
         while (over := excess(partition, allowed)) != NO_EXCESS:
-            oldest = only[0].ready_queue.oldest()
+            oldest = subscriptions[0].ready_queue.oldest()
             if oldest is None or oldest >= below:
                 break
             end = _enough(partition, oldest, below, *over)
             effects += _drop(state, partition, oldest, end, now)
         partition.trim()
         return effects
-    in_flight, stop = _in_flight(partition), 0
+    in_flight = _in_flight(partition)
+    stop = 0
     while (over := excess(partition, allowed)) != NO_EXCESS:
         parts = _evictable(partition, stop, in_flight)
-        if (part := next(parts, None)) is None or part[0] >= below:
+        start, stop = next(parts, (below, below))
+        if start >= below:
             break
-        start, stop = part
         end = _enough(partition, start, below, *over)
-        while stop < end and (part := next(parts, None)) and part[0] == stop:
-            stop = part[1]
+        while stop < end:  # Join the parts that touch, and search no further than needed.
+            next_start, next_stop = next(parts, (end, end))
+            if next_start != stop:
+                break
+            stop = next_stop
         stop = min(stop, end)
         effects += _drop(state, partition, start, stop, now)
     partition.trim()
@@ -154,6 +165,7 @@ def _enough(partition: Partition, start: int, stop: int, messages: int, message_
 
 
 def _drop(state: State, partition: Partition, start: int, stop: int, now: int) -> list[Effect]:
+    """Evict a range from every subscription, since a message counts while any of them has it."""
     effects: list[Effect] = []
     for subscription in partition.subscriptions.values():
         gone = state.withdraw(partition, subscription, start, stop)

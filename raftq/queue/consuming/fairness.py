@@ -3,7 +3,8 @@
 Rules:
 1. Fairness and limits per key need `FairQueue`s. A standard SQS queue gets them with its first key.
 2. A plain queue's backlog is adopted as it is, as one key. One that is ordered by key is listed in steps.
-3. When they are no longer needed, they serve in offset order until little is left to convert back.
+3. When they are no longer needed, they serve in offset order until little is left to convert back,
+   because that takes a single command, which a long backlog would stall.
 """
 
 from raftq.queue.config import BY_KEY
@@ -24,7 +25,7 @@ CONVERTED_BACK = 1_000
 def apply_limits(
     state: State, partition: Partition, now: int, *, was_paused: bool
 ) -> tuple[Effect, ...]:
-    """Call it after a change of configuration."""
+    """Bring ready queues, limits and timers in line with a changed configuration."""
     for subscription in partition.subscriptions.values():
         subscription.refill(now)  # At the old rates.
     adapt(partition)
@@ -46,12 +47,13 @@ def adapt(partition: Partition) -> None:
 
 
 def make_fair(partition: Partition, first_keyed: int) -> None:
-    """In a plain queue, keys are recorded from the offset `first_keyed` on."""
+    """Convert the ready queues to `FairQueue`s. A plain queue records keys from `first_keyed` on."""
     partition.set_fair(is_fair=True)
     if partition.traits.keys is None:
         partition.traits.keys = Column("Q", first_keyed)
     for subscription in partition.subscriptions.values():
-        old, new = subscription.ready_queue, partition.new_ready_queue(subscription)
+        old = subscription.ready_queue
+        new = partition.new_ready_queue(subscription)
         assert isinstance(new, FairQueue), "the partition is fair"
         subscription.ready_queue = new
         if isinstance(old, PerKeyQueue):
@@ -69,7 +71,9 @@ def make_fair(partition: Partition, first_keyed: int) -> None:
 def _adopt_ordered(
     partition: Partition, subscription: Subscription, old: PerKeyQueue, new: FairQueue
 ) -> None:
-    new.unindexed, scheduled = partition.line.needed_from, partition.timers.scheduled.waiting
+    """Move a backlog that is ordered by key. Messages in flight or retrying still block their keys."""
+    new.unindexed = partition.line.needed_from
+    scheduled = partition.timers.scheduled.waiting
     for span in sorted(old.spans()):
         for part in scheduled.covered(span.start, span.stop):
             new.postpone(*part)
@@ -80,7 +84,9 @@ def _adopt_ordered(
 
 
 def revert_if_unused(partition: Partition) -> None:
-    config, subscriptions = partition.config, partition.subscriptions.values()
+    """Convert `FairQueue`s back, if rule 3 allows it."""
+    config = partition.config
+    subscriptions = partition.subscriptions.values()
     if not partition.is_fair or config.needs_keys or config.is_sqs_standard:
         return
     # The backlog of a queue that gets SQS semantics has been checked.
@@ -90,7 +96,8 @@ def revert_if_unused(partition: Partition) -> None:
     if config.ordering != BY_KEY:
         partition.traits.keys = None
     for subscription in subscriptions:
-        old, new = subscription.ready_queue, partition.new_ready_queue(subscription)
+        old = subscription.ready_queue
+        new = partition.new_ready_queue(subscription)
         assert isinstance(old, FairQueue), "the partition was fair"
         subscription.ready_queue = new
         if isinstance(new, PerKeyQueue):

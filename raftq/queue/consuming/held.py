@@ -8,11 +8,10 @@ its digest would differ from its followers'. Everything else uses `find_held`.
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
-from operator import attrgetter
 from typing import Final
 
-from raftq.queue.commands.core import DELIVERY_OF, Item, ItemFields
-from raftq.queue.commands.item_columns import ItemColumns
+from raftq.queue.commands.core import SUBSCRIPTION_OF, Item, ItemFields
+from raftq.queue.commands.item_columns import BULK_ITEMS, ItemColumns, by_delivery, fields_of
 from raftq.queue.state import deliveries
 from raftq.queue.state.deliveries import InFlight
 from raftq.queue.state.group import State
@@ -20,8 +19,6 @@ from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.spans import Span, not_taken
 
-BULK_ITEMS: Final = 8
-"""From this many items on, a command tries to handle them together."""
 SCANNED_PER_ITEM: Final = 16
 """One pass over a delivery replaces a search for each item if it visits at most this much per item."""
 
@@ -79,13 +76,12 @@ def each_held(state: State, items: Sequence[Item]) -> Iterator[tuple[Item, Held 
     prepare_many(state, items)
     for run in by_delivery(items):
         without_range = None
-        if len(run) >= BULK_ITEMS:
-            columns = as_columns(run)
-            start = min(columns.starts)
-            stop = max(columns.stops)
+        if type(run) is ItemColumns:
+            start = min(run.starts)
+            stop = max(run.stops)
             if stop - start <= SCANNED_PER_ITEM * len(run):
-                find_for_update(state, Item(*columns.delivery, start, stop))
-                without_range = Item(*columns.delivery, start=0, stop=0)
+                find_for_update(state, Item(*run.delivery, start, stop))
+                without_range = Item(*run.delivery, start=0, stop=0)
         for item in run:
             # An earlier item may have ended the delivery, so look it up again.
             yield item, find_for_update(state, without_range or item)
@@ -93,33 +89,15 @@ def each_held(state: State, items: Sequence[Item]) -> Iterator[tuple[Item, Held 
 
 def prepare_many(state: State, items: Sequence[Item]) -> None:
     """Bring back together the stored deliveries that a command is about to change."""
-    if len(items) < BULK_ITEMS or isinstance(items, ItemColumns):
+    if len(items) < BULK_ITEMS or type(items) is ItemColumns:
         return
-    for (queue, number, name), run in groupby(
-        items, attrgetter("queue", "partition", "subscription")
-    ):
+    for (queue, number, name), run in groupby(fields_of(items), SUBSCRIPTION_OF):
         partition = state.partitions.get((queue, number))
         subscription = partition.subscriptions.get(name) if partition else None
         if partition and subscription and subscription.in_flight.stored:
             state.touch(partition)
-            subscription.in_flight.prepare(sorted({item.delivery for item in run}))
+            subscription.in_flight.prepare(sorted({delivery for _, _, _, delivery, _, _ in run}))
             state.crowded[subscription] = None
-
-
-def by_delivery(items: Sequence[Item]) -> list[Sequence[Item]]:
-    """The runs of adjacent items that name the same delivery."""
-    if len(items) == 1 or isinstance(items, ItemColumns):
-        return [items]
-    return [list(run) for _, run in groupby(items, DELIVERY_OF)]
-
-
-def as_columns(run: Sequence[Item]) -> ItemColumns:
-    """The delivery, starts and stops of one such run."""
-    if isinstance(run, ItemColumns):
-        return run
-    starts = [item.start for item in run]
-    stops = [item.stop for item in run]
-    return ItemColumns(DELIVERY_OF(run[0]), starts, stops)
 
 
 def stale_parts(item: Item, found: list[Span]) -> list[Stale]:

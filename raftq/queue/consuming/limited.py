@@ -17,7 +17,11 @@ Turn = tuple[Partition, Subscription, int]
 
 
 def turns(partitions: Iterable[Partition], name: str, messages: int) -> list[Turn]:
-    """A fair queue's partitions share a receive: first the one whose next key has the fewest in flight."""
+    """The order in which a receive visits the partitions that have the subscription `name`.
+
+    A fair queue's partitions first get equal shares, so that one partition's keys cannot fill the
+    receive. A second round takes what is still missing.
+    """
     found = [
         (each, each.subscriptions[name], UNLIMITED)
         for each in partitions
@@ -25,16 +29,20 @@ def turns(partitions: Iterable[Partition], name: str, messages: int) -> list[Tur
     ]
     if len(found) < 2 or not any(each.is_fair and each.limits.is_fair for each, _, _ in found):
         return found
-    ready = sorted([turn for turn in found if turn[1].ready_queue.deliverable], key=_in_flight)
-    shared = [(*turn[:2], -(-messages // len(ready))) for turn in ready]
-    return shared + ready + [turn for turn in found if turn not in ready]
+    ready = [
+        (partition, each, most) for partition, each, most in found if each.ready_queue.deliverable
+    ]
+    ready.sort(key=_in_flight)
+    shares = [(partition, each, -(-messages // len(ready))) for partition, each, _ in ready]
+    return shares + ready + [turn for turn in found if turn not in ready]
 
 
 def _in_flight(turn: Turn) -> int:
-    ready_queue = turn[1].ready_queue
-    if isinstance(ready_queue, FairQueue):
-        return ready_queue.next_in_flight()
-    return turn[1].in_flight_messages
+    """The messages in flight of the key that the partition would serve next. The fewest go first."""
+    _, subscription, _ = turn
+    if isinstance(subscription.ready_queue, FairQueue):
+        return subscription.ready_queue.next_in_flight()
+    return subscription.in_flight_messages
 
 
 def take_messages(
@@ -46,7 +54,11 @@ def take_messages(
     wanted: tuple[int, int],
     first: bool,
 ) -> tuple[list[Span], int, int]:
-    """Like `take_ready` for the `wanted` messages and bytes. The caller has touched the partition."""
+    """Take up to the `wanted` messages and bytes; return the spans, and how much of each is still wanted.
+
+    With `first`, one message may exceed the bytes, or a large one could never be received.
+    The caller has touched the partition.
+    """
     partition, subscription, most = turn
     messages, message_bytes = wanted
     throttle = subscription.throttle
@@ -59,31 +71,42 @@ def take_messages(
     if throttle is not None:
         most = min(most, throttle.room(subscription.in_flight_messages))
     source = source_for(state, partition, subscription, now, effects)
-    found = take_ready(
-        source, partition.sizes, messages=most, message_bytes=message_bytes, first=first
-    )
+    if source is None:
+        found: tuple[list[Span], int, int] = ([], most, message_bytes)
+    else:
+        found = take_ready(
+            source, partition.sizes, messages=most, message_bytes=message_bytes, first=first
+        )
     if not is_limited:
         return found
-    spans, count = found[0], most - found[1]
+    spans, unused, _ = found
+    count = most - unused
     if throttle is not None:
         throttle.spend(count)
     state.watch_limits(partition, subscription)
-    bytes_left = (
-        message_bytes - partition.sizes.total(map(BOUNDS, spans)) if spans else message_bytes
-    )
-    return _merged(spans) if partition.is_fair else spans, messages - count, bytes_left
+    if spans:
+        # `take_ready` stops counting bytes once it has `most`, but the receive may want more.
+        message_bytes -= partition.sizes.total(map(BOUNDS, spans))
+    if partition.is_fair:
+        spans = _merged(spans)
+    return spans, messages - count, message_bytes
 
 
 def _merged(spans: list[Span]) -> list[Span]:
     """Join equal neighbours, so that the result does not depend on how they were taken."""
-    found = spans[:1]
-    for span in spans[1:]:
-        last = found[-1]
-        if last.stop == span.start and last[2:] == span[2:]:
-            found[-1] = Span(last.start, *span[1:])
-        else:
-            found.append(span)
-    return found
+    merged: list[Span] = []
+    for span in spans:
+        if merged and merged[-1].stop == span.start:
+            start, _, count, failures, history = merged[-1]
+            if (
+                count == span.delivery_count
+                and failures == span.failures
+                and history == span.history
+            ):
+                merged[-1] = Span(start, span.stop, count, failures, history)
+                continue
+        merged.append(span)
+    return merged
 
 
 def may_lease_again(subscription: Subscription, offset: int) -> bool:

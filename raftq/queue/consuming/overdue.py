@@ -4,17 +4,19 @@ Rules:
 1. A message whose expiry a tick has postponed is not delivered: the receive that reaches it expires it.
 2. A queue ordered by timestamp delivers nothing while messages are waiting to be requeued, since they may be older.
    The same holds during a redrive, which goes by offset.
-3. A subscription with `MAX_IN_FLIGHT_MESSAGES` in flight delivers no more.
+3. A subscription with `MAX_IN_FLIGHT_MESSAGES` in flight delivers no more, which bounds its state.
 4. A new subscription delivers nothing until it has its whole backlog. A consumer that gets a message may rely on
    getting all that the other subscriptions settle afterwards.
 """
 
+from dataclasses import dataclass
 from typing import Final
 
 from raftq import levels
 from raftq.errors import Busy
 from raftq.limits import MAX_IN_FLIGHT_MESSAGES, SECOND
 from raftq.queue.commands.sweep import REDRIVE
+from raftq.queue.consuming.checked_source import CheckedSource
 from raftq.queue.consuming.receive_limit import receivable
 from raftq.queue.consuming.requeueing import expire
 from raftq.queue.effects import Effect
@@ -23,7 +25,7 @@ from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.sweeps import RUNNING
-from raftq.queue.structures.spans import Span, SpanFields
+from raftq.queue.structures.spans import Span
 
 EXPIRED_SPANS_MAX: Final = 200
 """Bounds the work of one receive. The next one continues."""
@@ -37,27 +39,29 @@ def source_for(
     subscription: Subscription,
     now: int,
     effects: list[Effect],
-) -> SpanSource:
-    """The messages for one receive. Taking from it may end others, which adds to `effects`."""
+) -> SpanSource | None:
+    """The messages for one receive; None if it must wait. Taking some may end others, and add to `effects`."""
     if subscription.is_joining:
-        return _Nothing()
+        return None
     source = receivable(partition, subscription, now, effects)
     ticked = state.shared.unfinished_tick
     is_full = subscription.in_flight_messages >= MAX_IN_FLIGHT_MESSAGES
     if is_full and state.has(levels.IN_FLIGHT_LIMIT):
-        return _Nothing()
+        return None
     if subscription.sweeps and _awaits_redrive(partition, subscription, now):
         effects += subscription.available
-        return _Nothing()
+        return None
     if not (ticked or state.requeueing):
         return source
     if partition.traits.times is not None and _awaits_requeue(state, subscription):
         effects += subscription.available
-        return _Nothing()
-    first = partition.timers.next_expiry()
-    if first is None or first[0] > ticked:
-        return source
-    return _Unexpired(source, partition, subscription, effects, now=now, ticked=ticked)
+        return None
+    expiry = partition.timers.next_expiry()
+    if expiry is not None:
+        expires_at, _, _ = expiry
+        if expires_at <= ticked:
+            return _Unexpired(source, partition, subscription, now, effects, ticked=ticked)
+    return source
 
 
 def too_many_in_flight(state: State, queue: int, name: str) -> Busy | None:
@@ -74,7 +78,10 @@ def too_many_in_flight(state: State, queue: int, name: str) -> Busy | None:
 
 
 def _awaits_redrive(partition: Partition, subscription: Subscription, now: int) -> bool:
-    """The redrive of a bounded queue pauses without its caller, and must not block receives then."""
+    """Whether rule 2 applies because of a redrive.
+
+    The redrive of a bounded queue pauses without its caller, and must not block receives then.
+    """
     is_bounded = partition.config.max_messages or partition.config.max_bytes
     return partition.traits.times is not None and any(
         (each.action, each.stage) == (REDRIVE, RUNNING)
@@ -85,88 +92,49 @@ def _awaits_redrive(partition: Partition, subscription: Subscription, now: int) 
 
 
 def _awaits_requeue(state: State, subscription: Subscription) -> bool:
+    """Whether a delivery has timed out or lost its consumer, but is not yet requeued."""
     first = subscription.in_flight.first_expiry()
-    if first is None or first.deadline <= state.shared.unfinished_tick:
-        return first is not None
+    if first is None:
+        return False
+    if first.deadline <= state.shared.unfinished_tick:
+        return True
     return any(session in state.requeueing for session in subscription.in_flight.holders())
 
 
-class _Nothing:
-    """A source without messages."""
+@dataclass(slots=True, kw_only=True)
+class _Unexpired(CheckedSource):
+    """Expires its head if a tick should have done so (rule 1)."""
 
-    __slots__ = ()
-
-    def head(self) -> Span | None:
-        return None
-
-    def take_head(self, stop: int) -> None:
-        raise AssertionError(f"there is no head to take up to {stop}")
-
-    def take(self, count: int, taken: list[SpanFields]) -> int:
-        del count, taken
-        return 0
-
-    def finish_delivery(self) -> None:
-        """Nothing was taken."""
-
-
-class _Unexpired(_Nothing):
-    """Expires its head if that was due at `ticked`."""
-
-    __slots__ = ("_effects", "_left", "_now", "_partition", "_source", "_subscription", "_ticked")
-
-    def __init__(
-        self,
-        source: SpanSource,
-        partition: Partition,
-        subscription: Subscription,
-        effects: list[Effect],
-        *,
-        now: int,
-        ticked: int,
-    ) -> None:
-        self._source = source
-        self._partition = partition
-        self._subscription = subscription
-        self._effects = effects
-        self._now = now
-        self._ticked = ticked
-        self._left = EXPIRED_SPANS_MAX
-
-    def _first_expired(self, start: int, stop: int) -> tuple[int, int] | None:
-        """The first range that overlaps [start, stop) and was due to expire."""
-        partition, ticked = self._partition, self._ticked
-        due = [
-            entry[1:]
-            for entry in partition.timers.lifetimes.overlapping(start, stop)
-            if entry[0] <= ticked
-        ]
-        if partition.timers.retention_us:
-            arrived = ticked - partition.timers.retention_us
-            due += [
-                each[1:]
-                for each in partition.timers.arrivals.overlapping(start, stop)
-                if each[0] <= arrived
-            ]
-        return min(due, default=None)
+    ticked: int
+    """The log time of the tick that left timers due."""
 
     def head(self) -> Span | None:
-        partition, subscription = self._partition, self._subscription
-        while self._left > 0 and (head := self._source.head()) is not None:
+        subscription = self.subscription
+        while self.ended < EXPIRED_SPANS_MAX:
+            head = self.source.head()
+            if head is None:
+                break
             expired = self._first_expired(head.start, head.start + 1)
             if expired is None:
                 stop = min(head.stop, head.start + _LOOK_AHEAD)
                 later = self._first_expired(head.start + 1, stop)
-                return head._replace(stop=stop if later is None else later[0])
-            for span in subscription.ready_queue.withdraw(head.start, min(head.stop, expired[1])):
-                self._effects += expire(partition, subscription, span, self._now)
-            self._left -= 1
-            if not self._left:
-                self._effects += subscription.available
+                if later is not None:
+                    stop, _ = later
+                return head._replace(stop=stop)
+            _, expired_stop = expired
+            for span in subscription.ready_queue.withdraw(head.start, min(head.stop, expired_stop)):
+                self.effects += expire(self.partition, subscription, span, self.now)
+            self.ended += 1
+            if self.ended == EXPIRED_SPANS_MAX:
+                self.effects += subscription.available  # So that another receive continues.
         return None
 
-    def take_head(self, stop: int) -> None:
-        self._source.take_head(stop)
-
-    def finish_delivery(self) -> None:
-        self._source.finish_delivery()
+    def _first_expired(self, start: int, stop: int) -> tuple[int, int] | None:
+        """The first range that overlaps [start, stop) and was due to expire."""
+        lifetimes = self.partition.timers.lifetimes.overlapping(start, stop)
+        due = [(low, high) for expires_at, low, high in lifetimes if expires_at <= self.ticked]
+        if self.partition.timers.retention_us:
+            cutoff = self.ticked - self.partition.timers.retention_us
+            arrivals = self.partition.timers.arrivals.overlapping(start, stop)
+            due += [(low, high) for arrived_at, low, high in arrivals if arrived_at <= cutoff]
+        return min(due, default=None)

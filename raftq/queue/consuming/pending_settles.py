@@ -7,7 +7,8 @@ Rules:
 1. Conflicts are tracked by range, so a transaction does not wait for unrelated commands, and many transactions
    in flight may settle different messages of one delivery.
 2. Most groups have no transactions, so commands are only queued here, and decoded on demand.
-3. Add every new command that can end a delivery to `ENDING` and `_read`.
+3. Add every new command that can end a delivery to `ENDING` and `_read`. Otherwise a transaction
+   could be admitted with an ack that is stale when it is applied.
 """
 
 from collections import deque
@@ -55,9 +56,11 @@ class PendingSettles:
         self._last: dict[_Key, Index] = {}
         """By key, the index of the last decoded command in flight."""
         self._read_keys: deque[tuple[Index, _Key]] = deque()
-        self._ranges: dict[int, RangeSet] = {}
-        """By delivery, the offsets that commands in flight may settle."""
+        """Each change of `_last`, oldest first, so that `applied` need not search."""
+        self._ranges: dict[_Key, RangeSet] = {}
+        """By the key (ACK, delivery), the offsets that commands in flight may settle."""
         self._ticked_at = Micros(0)
+        """The log time of the last decoded TICK, which expires no delivery with a later deadline."""
 
     def note(self, header: bytes, index: Index, log_time: Micros) -> None:
         """Record a command that enters the log."""
@@ -66,21 +69,28 @@ class PendingSettles:
 
     def settles(self, items: Sequence[Item], index: Index) -> None:
         """Record that the entry at `index` settles these ranges."""
-        for _, _, _, delivery, start, stop in items:
-            ranges = self._ranges.setdefault(delivery, RangeSet())
-            for part in list(ranges.missing(start, stop)):
+        for item in items:
+            key = (layout.ACK, item.delivery)
+            ranges = self._ranges.setdefault(key, RangeSet())
+            for part in list(ranges.missing(item.start, item.stop)):
                 ranges.add(*part)
-            self._found((layout.ACK, delivery), index)
+            self._found(key, index)
 
     def applied(self, index: Index) -> None:
-        while self._noted and self._noted[0][0] <= index:
+        """Forget the commands up to `index`, whose results the state now shows."""
+        while self._noted:
+            noted_at, _, _ = self._noted[0]
+            if noted_at > index:
+                break
             self._noted.popleft()
-        while self._read_keys and self._read_keys[0][0] <= index:
-            at, key = self._read_keys.popleft()
-            if self._last[key] == at:
+        while self._read_keys:
+            found_at, key = self._read_keys[0]
+            if found_at > index:
+                break
+            self._read_keys.popleft()
+            if self._last[key] == found_at:  # Otherwise a later command has the same key.
                 del self._last[key]
-                if key[0] == layout.ACK:
-                    del self._ranges[key[1]]
+                self._ranges.pop(key, None)
 
     def last(self, item: Item, flight: InFlight) -> Index:
         """The index of the last entry in flight that may end the item's range; 0 is none."""
@@ -92,7 +102,7 @@ class PendingSettles:
         if not flight.session:
             # In an SQS queue, retention and the handles of earlier leases also end a lease.
             keys.append((layout.SETTLE_LEASES, queue))
-        ranges = self._ranges.get(delivery)
+        ranges = self._ranges.get((layout.ACK, delivery))
         if ranges is not None and any(ranges.covered(start, stop)):
             keys.append((layout.ACK, delivery))
         return max([self._last.get(key, _NOTHING) for key in keys])
@@ -103,6 +113,7 @@ class PendingSettles:
             self._read_keys.append((index, key))
 
     def _read(self) -> None:
+        """Decode the noted commands, and record what each may end."""
         while self._noted:
             index, log_time, header = self._noted.popleft()
             try:

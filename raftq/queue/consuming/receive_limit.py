@@ -13,6 +13,7 @@ from typing import Final
 from raftq.endings import DELIVERY_LIMIT, RETENTION
 from raftq.machine import Applied, Meta
 from raftq.queue.commands.forward import SetMissingTarget
+from raftq.queue.consuming.checked_source import CheckedSource
 from raftq.queue.consuming.requeueing import dead_letter, expire
 from raftq.queue.effects import Effect, Result
 from raftq.queue.ordering.ready_queue import SpanSource
@@ -22,7 +23,7 @@ from raftq.queue.state.dead_letters import DeadSpan
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
-from raftq.queue.structures.spans import Span, SpanFields
+from raftq.queue.structures.spans import Span
 
 DEAD_SPANS_MAX: Final = 1_000
 """Bounds the work of one receive. The next one continues."""
@@ -33,51 +34,32 @@ def receivable(
 ) -> SpanSource:
     """The messages for one receive. Taking from it may dead-letter others, which adds to `effects`."""
     if partition.config.is_sqs and partition.delivery_limit:
-        return _WithinLimit(partition, subscription, now, effects)
+        return _WithinLimit(subscription.ready_queue, partition, subscription, now, effects)
     return subscription.ready_queue
 
 
-class _WithinLimit:
-    """A ready queue that dead-letters its head instead of delivering it, if that is at the limit."""
+class _WithinLimit(CheckedSource):
+    """Dead-letters its head instead of delivering it, if that is at the limit (rule 1)."""
 
-    __slots__ = ("_dead_spans", "_effects", "_now", "_partition", "_subscription")
-
-    def __init__(
-        self, partition: Partition, subscription: Subscription, now: int, effects: list[Effect]
-    ) -> None:
-        self._partition = partition
-        self._subscription = subscription
-        self._now = now
-        self._effects = effects
-        self._dead_spans = 0
+    __slots__ = ()
 
     def head(self) -> Span | None:
-        partition, subscription = self._partition, self._subscription
-        while (head := subscription.ready_queue.head()) is not None:
-            if head.failures < partition.delivery_limit:
+        subscription = self.subscription
+        while (head := self.source.head()) is not None:
+            if head.failures < self.partition.delivery_limit:
                 return head
-            if self._dead_spans == DEAD_SPANS_MAX:
+            if self.ended == DEAD_SPANS_MAX:
                 break
             subscription.ready_queue.withdraw(head.start, head.stop)
-            effect = dead_letter(partition, subscription, head, DELIVERY_LIMIT, "", self._now)
-            if not self._dead_spans:
-                self._effects += (effect, *subscription.available)
-            self._dead_spans += 1
+            effect = dead_letter(self.partition, subscription, head, DELIVERY_LIMIT, "", self.now)
+            if not self.ended:  # Every span has the same effects.
+                self.effects += (effect, *subscription.available)
+            self.ended += 1
         return None
-
-    def take_head(self, stop: int) -> None:
-        self._subscription.ready_queue.take_head(stop)
-
-    def take(self, count: int, taken: list[SpanFields]) -> int:
-        """No shortcut: every head must be checked."""
-        del count, taken
-        return 0
-
-    def finish_delivery(self) -> None:
-        self._subscription.ready_queue.finish_delivery()
 
 
 def set_missing_target(state: State, meta: Meta, command: SetMissingTarget) -> Result[Configured]:
+    """Record whether the dead-letter queue exists, which only the metadata knows (rule 2)."""
     partition = state.partitions.get((command.queue, command.partition))
     if partition is None:
         return Applied(no_partition(command.queue, command.partition))
@@ -108,12 +90,14 @@ def return_dead_letters(partition: Partition, now: int) -> None:
             end = partition.next_offset
             subscription.start_sweep(sweeps.SweepProgress(sweeps.RETURN, now, end, DELIVERY_LIMIT))
             continue
-        dead, messages, message_bytes = [], 0, 0
-        for span in subscription.dead.chosen(DELIVERY_LIMIT, (), 0):
+        dead = []
+        messages = message_bytes = 0
+        for span in subscription.dead.chosen(DELIVERY_LIMIT, ranges=(), limit=0):
             more, more_bytes = partition.backlog.not_counted(subscription, span.start, span.stop)
-            messages, message_bytes = messages + more, message_bytes + more_bytes
+            messages += more
+            message_bytes += more_bytes
             if not partition.has_room(messages, message_bytes):
-                break
+                break  # They return all together or not at all.
             dead.append(span)
         else:
             make_ready(partition, subscription, dead, now)

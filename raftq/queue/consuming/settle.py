@@ -21,9 +21,9 @@ from raftq.queue.commands.core import (
     Nack,
     Start,
 )
+from raftq.queue.commands.item_columns import BULK_ITEMS
 from raftq.queue.consuming.bulk_acks import ack_in_bulk
 from raftq.queue.consuming.held import (
-    BULK_ITEMS,
     Stale,
     each_held,
     end_delivery,
@@ -79,18 +79,6 @@ def ack(state: State, _: Meta, command: Ack) -> Result[Settled]:
         partition.trim()
         freed += partition.freed_in(subscription)
     return Applied(_reply(stale), tuple(freed))
-
-
-def predict_ack(state: State, command: Ack) -> Settled | None:
-    """The reply of `ack` if it names one range that its delivery holds; otherwise None."""
-    if len(command.items) != 1:
-        return None
-    (item,) = command.items
-    held = find_held(state, item)
-    if held is None or not held.partition.config.is_predictable:
-        return None
-    is_held = any(span.start <= item.start and item.stop <= span.stop for span in held.flight.held)
-    return Settled(()) if is_held else None
 
 
 def nack(state: State, meta: Meta, command: Nack) -> Result[Settled]:

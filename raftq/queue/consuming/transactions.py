@@ -13,33 +13,34 @@ Rules:
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
-from raftq.batch import DEDUP, PUBLISH, Buffer, read_header, read_stamp
+from raftq.batch import DEDUP, PUBLISH, Buffer, Stamp, read_header, read_stamp
 from raftq.errors import InvalidArgument, ProtocolError, RaftqError, TransactionAborted
 from raftq.ids import Index
 from raftq.machine import Applied, DuplicateOf, Later, Meta, Verdict
 from raftq.queue.commands import Ack, By, Item
 from raftq.queue.commands.commit import Commit
+from raftq.queue.commands.core import DELIVERY_OF, DeliveryKey
 from raftq.queue.commands.layout import COMMIT
-from raftq.queue.consuming.held import find_held
+from raftq.queue.consuming.held import Stale, find_held, stale_parts
 from raftq.queue.consuming.pending_settles import PendingSettles
 from raftq.queue.consuming.settle import ack
 from raftq.queue.effects import Effect, Result
 from raftq.queue.replies import Committed, Settled
+from raftq.queue.state.deliveries import InFlight
 from raftq.queue.state.group import State
 from raftq.queue.state.sessions import out_of_window, taken_over, unknown_session
-from raftq.queue.structures.spans import Span, cut, not_taken
+from raftq.queue.structures.spans import Span, cut
 
 STALE_SHOWN = 3
-
-_Delivery = tuple[int, int, str, int]
-"""Queue, partition, subscription and id."""
+"""The most stale ranges that the text of an error names."""
 
 
-def committed(meta: Meta, command: Commit) -> Committed:
-    """The reply, which admission has made certain."""
-    return Committed(meta.index, tuple([stamp[:4] for stamp in command.stamps]))
+def committed(index: Index, stamps: Iterable[Stamp]) -> Committed:
+    """The reply to the transaction at `index`, which admission has made certain."""
+    published = [(each.queue, each.partition, each.base_offset, each.count) for each in stamps]
+    return Committed(index, tuple(published))
 
 
 def commit(state: State, meta: Meta, command: Commit) -> Result[Committed]:
@@ -50,7 +51,7 @@ def commit(state: State, meta: Meta, command: Commit) -> Result[Committed]:
         settled = ack(state, meta, Ack(by, command.items))
         assert settled.reply == Settled(()), f"{settled.reply} in a transaction that was admitted"
         effects = settled.effects
-    reply = committed(meta, command)
+    reply = committed(meta.index, command.stamps)
     session = state.sessions.get(by.session)
     if session is not None:
         state.touch(session)
@@ -71,7 +72,8 @@ class Transactions:
         self.pending_settles = PendingSettles()
         self._originals: dict[tuple[int, int], Committed] = {}
         """The replies of transactions in flight, by session and number."""
-        self._in_flight: deque[tuple[Index, tuple[int, int]]] = deque()
+        self._in_flight: deque[tuple[int, int]] = deque()
+        """The keys of `_originals`, in log order."""
 
     def validate(self, command: Commit, rest: Sequence[tuple[bytes, Buffer]]) -> Verdict | None:
         """None if the COMMIT may enter the log, or else the verdict. `rest` are its publishes.
@@ -92,15 +94,15 @@ class Transactions:
     def take(self, command: Commit, stamps: list[bytes], index: Index) -> None:
         """Record a transaction that enters the log with these stamps."""
         key = (command.by.session, command.by.number)
-        published = tuple([read_stamp(stamp)[:4] for stamp in stamps])
-        self._originals[key] = Committed(index, published)
-        self._in_flight.append((index, key))
+        self._originals[key] = committed(index, map(read_stamp, stamps))
+        self._in_flight.append(key)
         self.pending_settles.settles(command.items, index)
 
     def applied(self, index: Index) -> None:
+        """Forget the transactions up to `index`. Their sessions now have their replies."""
         self.pending_settles.applied(index)
-        while self._in_flight and self._in_flight[0][0] <= index:
-            del self._originals[self._in_flight.popleft()[1]]
+        while self._in_flight and self._originals[self._in_flight[0]].index <= index:
+            del self._originals[self._in_flight.popleft()]
 
     def _check_session(self, by: By) -> Verdict | None:
         """None when this number may be executed now."""
@@ -119,34 +121,33 @@ class Transactions:
 
     def _check_items(self, items: Sequence[Item]) -> Verdict | None:
         """None if every item is held, and still will be when the transaction is applied."""
-        # After a move, two partitions of a group may have deliveries with the same id.
-        held: dict[_Delivery, list[Span]] = {}
-        stale: list[tuple[int, int, int, int, int]] = []
-        ends = Index(0)
-        bounds: dict[_Delivery, tuple[int, int]] = {}
+        bounds: dict[DeliveryKey, tuple[int, int]] = {}
         for item in items:
-            if (transit := self._state.transits.get(item[:2])) is not None:
+            transit = self._state.transits.get((item.queue, item.partition))
+            if transit is not None:
                 return transit.error()
-            key, (start, stop) = item[:4], item[4:]
-            low, high = bounds.get(key, (start, stop))
-            bounds[key] = min(low, start), max(high, stop)
+            key = DELIVERY_OF(item)
+            low, high = bounds.get(key, (item.start, item.stop))
+            bounds[key] = min(low, item.start), max(high, item.stop)
+        # Each delivery, and a copy of its spans to cut from, so that a range named twice is stale.
+        found: dict[DeliveryKey, tuple[InFlight, list[Span]]] = {}
+        for key, (low, high) in bounds.items():
+            held = find_held(self._state, (*key, low, high))
+            if held is not None:
+                found[key] = held.flight, held.flight.held.copy()
+        stale: list[Stale] = []
+        wait_for = Index(0)
         for item in items:
-            queue, partition, _, delivery, start, stop = item
-            key = item[:4]
-            found = find_held(self._state, (*key, *((0, 0) if key in held else bounds[key])))
-            if found is not None:
-                ends = max(ends, self.pending_settles.last(item, found.flight))
-                if key not in held:
-                    held[key] = found.flight.held.copy()
-            # Cut from the copy, so that a range named twice is stale the second time.
-            taken = cut(held[key], start, stop) if found else []
-            stale += [(queue, partition, delivery, *part) for part in not_taken(taken, start, stop)]
+            flight, spans = found.get(DELIVERY_OF(item), (None, []))
+            if flight is not None:
+                wait_for = max(wait_for, self.pending_settles.last(item, flight))
+            stale += stale_parts(item, cut(spans, item.start, item.stop))
         if stale:
             return _aborted(stale)
-        return Later(ends) if ends else None
+        return Later(wait_for) if wait_for else None
 
 
-def _aborted(stale: list[tuple[int, int, int, int, int]]) -> TransactionAborted:
+def _aborted(stale: list[Stale]) -> TransactionAborted:
     shown = ", ".join(
         f"{start} to {stop - 1} of queue {queue}, partition {partition}"
         for queue, partition, _, start, stop in stale[:STALE_SHOWN]

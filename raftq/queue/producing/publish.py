@@ -26,7 +26,7 @@ from raftq.ids import Offset
 from raftq.machine import Applied, Commands, Meta
 from raftq.queue.config import REJECT, QueueConfig
 from raftq.queue.consuming import eviction, fairness
-from raftq.queue.consuming.deliver import Arrivals
+from raftq.queue.consuming.predictions import Arrivals
 from raftq.queue.effects import Effect, Result
 from raftq.queue.producing import delivery_options, header_options, overflow
 from raftq.queue.replies import Published

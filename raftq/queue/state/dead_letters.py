@@ -124,7 +124,8 @@ class DeadLetters:
                 for start, end in self.forwarding.missing(*whole) if self.shipment else (whole,):
                     stop = min(end, start + left)
                     left -= stop - start
-                    yield span if span[:2] == (start, stop) else DeadSpan(start, stop, *span[2:])
+                    is_whole = start == span.start and stop == span.stop
+                    yield span if is_whole else span._replace(start=start, stop=stop)
                     if not left:
                         return
 
@@ -137,12 +138,14 @@ class DeadLetters:
 
     def end_forwarding(self) -> list[DeadSpan]:
         """Clear the shipment, and return its spans."""
-        forwarding, self.forwarding, self.shipment = tuple(self.forwarding), RangeSet(), None
+        forwarding = tuple(self.forwarding)
+        self.forwarding = RangeSet()
+        self.shipment = None
         return list(self.chosen("", forwarding, 0)) if forwarding else []
 
     def remove(self, chosen: list[DeadSpan]) -> None:
         """Remove spans that `chosen` returned."""
-        self._rows.cut_all([span[:2] for span in chosen])
+        self._rows.cut_all([(span.start, span.stop) for span in chosen])
         self.messages = self._rows.messages
 
     def letters(self, after: int, limit: int) -> list[DeadLetter]:
@@ -162,7 +165,9 @@ class DeadLetters:
             yield from self._rows.restore(stored)
         else:
             for rows in batches(stored):
-                spans = [DeadSpan._make([*row[:-1], read_history(row[-1])]) for row in rows]
+                spans = [
+                    DeadSpan._make([*fields, read_history(history)]) for *fields, history in rows
+                ]
                 self._rows.add(map(_row, spans))
                 yield
         self.messages = self._rows.messages
@@ -173,6 +178,6 @@ class DeadLetters:
 
 
 def _letters(spans: Iterable[DeadSpan], after: int = -1) -> Iterator[DeadLetter]:
-    for start, stop, *rest in spans:
+    for start, stop, reason, error, delivery_count, died_at, history in spans:
         for offset in range(max(start, after + 1), stop):
-            yield DeadLetter(offset, *rest)  # type: ignore[arg-type]
+            yield DeadLetter(offset, reason, error, delivery_count, died_at, history)

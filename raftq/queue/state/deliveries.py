@@ -34,6 +34,7 @@ _STORED_TOGETHER: Final = 1_536
 """The most deliveries that one command stores; more than it can lease."""
 
 _SESSION, _SINCE, _VISIBILITY, _DEADLINE, _START, _STOP, _COUNTERS = range(7)
+"""The columns of a row. From its lowest bit, the last holds: postponed, failures, prefetched, count."""
 _POSTPONED: Final = 1
 _PREFETCHED: Final = 1 << 31
 _COUNT_SHIFT: Final = 32
@@ -135,7 +136,7 @@ class Deliveries:
     def prepare_expiry(self, delivery: int, now: int, most: int) -> None:
         """If the delivery is stored, bring it back with others that are due, which is cheaper than one by one."""
         first = self.stored.first_expiry() if self.stored else None
-        if self.stored and first and first[1] == delivery:
+        if self.stored and first and Expiry(*first).delivery == delivery:
             self.prepare(self.stored.due(now, most))
 
     def prepare(self, deliveries: Iterable[int]) -> None:
@@ -339,9 +340,11 @@ class Deliveries:
         numbers, values, objects, *more = encoded
         rows = self._rows
         rows.restore(numbers, values)
+        partly_stored = []
         if more:
+            partly_stored, chunks = more
             self.stored = StoredDeliveries()
-            yield from self.stored.restore(*more[1])
+            yield from self.stored.restore(*chunks)
         for positions in batches(rows.positions()):
             for at in positions:
                 self.note_deadline(rows.number(at), rows.value(at, _DEADLINE))
@@ -350,8 +353,9 @@ class Deliveries:
             for row in some:
                 self._restore_object(row)
             yield
-        for delivery, stored in more[0] if more else ():
-            self._objects[delivery].stored, self._objects[delivery].was_stored = stored, True
+        for delivery, stored in partly_stored:
+            self._objects[delivery].stored = stored
+            self._objects[delivery].was_stored = True
 
     def _restore_object(self, row: list[Any]) -> None:
         delivery, session, since, visibility, deadline, postponed, held, *started = row
@@ -366,7 +370,8 @@ class Deliveries:
     def holders(self) -> dict[int, int]:
         """The number of messages that each session holds. Leases count as session 0."""
         rows = self._rows
-        held = {key: each[1] for key, each in self.stored.holders.items()} if self.stored else {}
+        stored = self.stored.holders if self.stored else {}
+        held = {session: messages for session, (_deliveries, messages) in stored.items()}
         for at in rows.positions():
             session, _, _, _, start, stop, _ = rows.row(at)
             held[session] = held.get(session, 0) + stop - start

@@ -23,8 +23,11 @@ class InFlight:
         self, session: int, *, since: int, visibility: int, deadline: int, held: list[Span]
     ) -> None:
         self.session = session
+        """0 for a lease."""
         self.since = since
+        """The log time of the delivery."""
         self.visibility = visibility
+        """The timeout that last set the deadline, in microseconds."""
         self.deadline = deadline
         """0 once the delivery has expired, while its spans are requeued in steps."""
         self.held = held
@@ -32,6 +35,7 @@ class InFlight:
         self.stored = 0
         """The number of its messages that are in `StoredDeliveries` instead of `held`."""
         self.was_stored = False
+        """Whether `StoredDeliveries` lists it for its session, instead of `Session.held`."""
         self.postponed = False
         """Whether a leader change has postponed the deadline, which happens at most once."""
         self.started: RangeSet | None = None
@@ -51,5 +55,6 @@ class InFlight:
         floor = now + min(most, self.visibility)
         if self.postponed or not 0 < self.deadline < floor:
             return False
-        self.postponed, self.deadline = True, floor
+        self.postponed = True
+        self.deadline = floor
         return True

@@ -21,12 +21,18 @@ def _due_row(due: int, start: int) -> Row:
     return _DUE.pack(due, start), b""
 
 
+def _read_due(row: Row) -> tuple[int, int]:
+    """The reverse of `_due_row`."""
+    numbers, _ = row
+    return _DUE.unpack(numbers)
+
+
 def _timed(rows: Iterable[Row]) -> Iterator[tuple[int, Span]]:
     return ((due, span) for span, due, _, _ in map(read_row, rows))
 
 
 def _by_due(spans: SpanRows, order: PackedRows) -> Iterator[tuple[int, Span]]:
-    return _timed(next(spans.starting(_DUE.unpack(numbers)[1])) for numbers, _ in order)
+    return _timed(next(spans.starting(start)) for _, start in map(_read_due, order))
 
 
 class Retries:
@@ -53,7 +59,7 @@ class Retries:
 
     def first(self) -> tuple[int, int] | None:
         """The due time and first offset of the span that wakes next."""
-        return _DUE.unpack(self._order.first()[0]) if self._order else None
+        return _read_due(self._order.first()) if self._order else None
 
     def overlapping(self, start: int, stop: int) -> Iterator[tuple[int, Span]]:
         """(due time, span) of the spans with messages in [start, stop), by offset."""
@@ -72,16 +78,15 @@ class Retries:
         self._order.add([_due_row(due, span.start) for due, span in timed])
 
     def is_behind(self, now: int) -> bool:
-        beyond = (
-            next(islice(self._order, BEHIND_SPANS, None), None)
-            if len(self) > BEHIND_SPANS
-            else None
-        )
-        return beyond is not None and _DUE.unpack(beyond[0])[0] <= now
+        """Whether more than `BEHIND_SPANS` spans are due."""
+        if len(self) <= BEHIND_SPANS:
+            return False
+        due, _ = _read_due(next(islice(self._order, BEHIND_SPANS, None)))
+        return due <= now
 
     def pop(self, now: int, searched: int) -> list[Span]:
         """Remove and return the span that is due first, and those due at `now` among the `searched` from it on."""
-        start = _DUE.unpack(self._order.first()[0])[1]
+        _, start = _read_due(self._order.first())
         nearby = list(islice(self._spans.starting(start), searched))
         rows = list(compress(nearby, map(ge, repeat(now), read_times(nearby))))
         timed = list(map(read_row, rows))
@@ -91,7 +96,7 @@ class Retries:
 
     def pop_messages(self, now: int, searched: int, most: int) -> list[Span]:
         """Like `pop`, but at most `most` messages. The rest of a span stays due."""
-        start = _DUE.unpack(self._order.first()[0])[1]
+        _, start = _read_due(self._order.first())
         count = 0
         nearby = list(islice(self._spans.starting(start), searched))
         for row, due in zip(nearby, read_times(nearby), strict=True):
@@ -111,11 +116,11 @@ class Retries:
 
     def pop_first(self, count: int) -> list[Span]:
         """Remove and return the first `count` spans of `waking`, in that order."""
-        starts = [_DUE.unpack(numbers)[1] for numbers, _ in self._order.remove(count)]
-        ascending = sorted(starts)
-        rows = self._spans.at(ascending)
+        woken = [_DUE.unpack(numbers) for numbers, _ in self._order.remove(count)]
+        starts = [start for _, start in woken]
+        rows = self._spans.at(sorted(starts))
         self._spans.discard(rows)
-        spans = dict(zip(ascending, [read_row(row)[0] for row in rows], strict=True))
+        spans = {span.start: span for span, _, _, _ in map(read_row, rows)}
         return [spans[start] for start in starts]
 
     def withdraw(self, start: int, stop: int) -> list[Span]:

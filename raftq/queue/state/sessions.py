@@ -62,12 +62,15 @@ class Session:
     def __init__(self, session: SessionId, used: int, check_at: int) -> None:
         self.id = session
         self.owner = 0
+        """The user who opened or claimed it; 0 is none."""
         self.guest: Guest | None = None
         self.attachment = 0
         self.wanted = 0
         """The lowest command number whose reply the client still wants. No stored reply is below it."""
         self.used = used
+        """The log time from which it counts as idle."""
         self.check_at = check_at
+        """The log time of the next idle check."""
         self.replies: dict[int, tuple[int, StoredReply]] = {}
         """Kind and reply of each command, by number."""
         self.held = Table(1)

@@ -305,9 +305,9 @@ class Subscription:
         """
         found = self.ready_queue.withdraw(start, stop)
         for low, high in scheduled.covered(max(start, self.start), stop):
-            for part in self.finished.missing(low, high):
-                found.append(Span(*part, 0, 0, ()))
-                self.delayed_messages -= part[1] - part[0]
+            for first, end in self.finished.missing(low, high):
+                found.append(Span(first, end, 0, 0, ()))
+                self.delayed_messages -= end - first
         for span in self.delayed.withdraw(start, stop):
             found.append(span)
             self._count_retrying(span, -1)
