@@ -89,12 +89,14 @@ nav:
       - Dashboard: operating/dashboard.md
       - Why is my queue not moving?: operating/why-is-my-queue-not-moving.md
       - Handle failures: operating/losses.md
+      - Replace a node: operating/replace-node.md
       - Recover from quorum loss: operating/recover.md
       - Back up and restore: operating/backup.md
       - Back up a stopped cluster: operating/cold-backup.md
       - Archive the logs: operating/archive.md
       - Audit a log archive: operating/audit-archive.md
       - A standby site: operating/standby.md
+      - Switch between sites: operating/switch-sites.md
       - Grow and shrink a cluster: operating/scaling.md
       - Plan capacity and disk space: operating/capacity.md
       - Share a cluster between tenants: operating/tenants.md

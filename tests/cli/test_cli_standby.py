@@ -1,4 +1,4 @@
-"""The runbook of docs/operating/standby.md, with its own commands, on two real nodes."""
+"""The runbooks for a standby site, with their own commands, on two real nodes."""
 
 import asyncio
 import json
@@ -18,7 +18,8 @@ import pytest
 from raftq import Client
 from raftq.launcher.processes import Processes
 
-PAGE = Path(__file__).parents[2] / "docs/operating/standby.md"
+PAGES = Path(__file__).parents[2] / "docs/operating"
+RUNBOOKS = "".join((PAGES / name).read_text() for name in ("standby.md", "switch-sites.md"))
 QUEUES = {
     "failed": {},
     "mails": {"dead_letter_queue": "failed", "protected": True},
@@ -32,7 +33,7 @@ raftq() { (IFS=$'\\t'; echo "$*") >&$TEST; read -r status <&$TEST; cat stdout; r
 
 
 def blocks_of(heading):
-    section = PAGE.read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    section = RUNBOOKS.split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
 
 

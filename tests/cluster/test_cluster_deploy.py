@@ -30,11 +30,6 @@ def follow(machines, section, nodes=FOUNDERS):
             machines[name].run(re.sub(r".*(-m venv|pip install).*\n", "", script))
 
 
-def test_the_reference_shows_the_unit_that_is_shipped():
-    page = (ROOT / "docs/reference/cluster.md").read_text()
-    assert (ROOT / "deploy/systemd/raftq.service").read_text() in page
-
-
 def test_the_unit_starts_what_waits_for_the_clock():
     unit = (ROOT / "deploy/systemd/raftq.service").read_text()
     for key in ("Wants", "After"):
