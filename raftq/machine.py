@@ -19,6 +19,7 @@ proposals in flight. Apply does not reject what admission has validated.
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar, runtime_checkable
 
+from raftq import levels
 from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, Term
 from raftq.limits import LOG_TIME_SLEW
@@ -401,8 +402,8 @@ class Retaining(Protocol):
         """
         ...
 
-    def enable_passing_command(self) -> bytes | None:
-        """The header of the command that activates `levels.KEPT_FILES`; None if that is active."""
+    def activation_command(self, rule: levels.Rule) -> bytes | None:
+        """The header of the command that raises the level for `rule`; None if the rule is active."""
         ...
 
     def release_past_command(
@@ -415,15 +416,11 @@ class Retaining(Protocol):
         """The header of the command that expires the messages below `bounds` in partitions with retain="log"."""
         ...
 
-    def enable_removal_command(self) -> bytes | None:
-        """The header of the command that activates `levels.REMOVAL` and `levels.ERASURE`; None if they are active."""
-        ...
-
     @property
     def erase_within_us(self) -> int:
         """The period within which dead messages must leave the group's files; 0 is no deadline."""
         ...
 
     def erasure_command(self, within_us: int) -> bytes:
-        """The header of the command that sets `erase_within_us`. It needs `enable_removal_command` first."""
+        """The header of the command that sets `erase_within_us`. It needs `levels.ERASURE`."""
         ...

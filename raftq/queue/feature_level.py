@@ -8,7 +8,7 @@ from raftq import levels
 from raftq.errors import UnsupportedVersion
 from raftq.machine import Applied, Meta
 from raftq.queue.commands import layout
-from raftq.queue.commands.activate import ActivateLevel
+from raftq.queue.commands.activate import ActivateLevel, encode_activate_level
 from raftq.queue.commands.core import Configure, Subscribe
 from raftq.queue.commands.reader import decode
 from raftq.queue.commands.restart import RestartPartition
@@ -31,6 +31,15 @@ def activate(state: State, _: Meta, command: ActivateLevel) -> Result[LevelActiv
         state.touch(state.shared)
         state.shared.level = command.level
     return Applied(LevelActivated(state.level))
+
+
+def activation_command(state: State, rule: levels.Rule) -> bytes | None:
+    """The command that raises the group to the level of `rule`; None if the group has that level.
+
+    Propose it only once all nodes have agreed on the level, or an older replica could not apply it.
+    Propose it only for the first use of the rule: older tools cannot replay the log from there on.
+    """
+    return None if state.has(rule) else encode_activate_level(rule.level)
 
 
 def concerns_expiry(header: bytes) -> bool:

@@ -43,7 +43,6 @@ from raftq.queue.administration.queries import Outgoing, PartitionStats, Standin
 from raftq.queue.administration.retained import RetainedMessages
 from raftq.queue.administration.unsettled import undelivered, unsettled
 from raftq.queue.commands import layout
-from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.core import Tick
 from raftq.queue.commands.lead import encode_set_lead
 from raftq.queue.commands.leases import SettleLeases, TakeLeases
@@ -361,9 +360,8 @@ class QueueMachine:
         """The command stays valid until one of these partitions is truncated again or loses a subscription."""
         return encode_release_history(retention.summary(self._state, through, chain, bounds))
 
-    def enable_passing_command(self) -> bytes | None:
-        rule = levels.KEPT_FILES
-        return None if self._state.has(rule) else encode_activate_level(rule.level)
+    def activation_command(self, rule: levels.Rule) -> bytes | None:
+        return feature_level.activation_command(self._state, rule)
 
     def release_past_command(
         self, through: Index, chain: bytes, bounds: tuple[PastBound, ...]
@@ -372,10 +370,6 @@ class QueueMachine:
 
     def expire_command(self, bounds: tuple[Bound, ...]) -> bytes:
         return encode_expire(sorted(bounds))
-
-    def enable_removal_command(self) -> bytes | None:
-        rule = levels.REMOVAL
-        return None if self._state.has(rule) else encode_activate_level(rule.level)
 
     @property
     def erase_within_us(self) -> int:

@@ -311,7 +311,7 @@ class Erasure:
             group.maintenance.retention.truncate_soon(reports.truncate_through)
         period = reports.period(machine.erase_within_us, members)
         if period != machine.erase_within_us:
-            command = machine.enable_removal_command() or machine.erasure_command(period)
+            command = machine.activation_command(levels.ERASURE) or machine.erasure_command(period)
             self._propose(replica, command)
         elif reports.needs_entry_after(group.raft.last_index):
             self._propose(replica, machine.tick_command())

@@ -12,6 +12,7 @@ from support.server_moves import call, groups_of, move
 from support.server_world import World
 from support.standby_world import Site, Sites, following, numbered, roll_back, sync
 
+from raftq import levels
 from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.endings import KEY_DELETED
@@ -39,7 +40,7 @@ async def remove(site, *offsets):
     removal = encode_remove_messages(
         partition.queue, 0, partition.arrival, KEY_DELETED, ranges=ranges
     )
-    for header in filter(None, (group.machine.enable_removal_command(), removal)):
+    for header in filter(None, (group.machine.activation_command(levels.REMOVAL), removal)):
         group.propose(header, b"", lambda *_: None)
         await asyncio.sleep(0.2)
 

@@ -419,16 +419,13 @@ class Forgetful(Toy):
     def first_needed(self, queue, partition, start, stop):
         return None
 
-    def enable_passing_command(self):
+    def activation_command(self, rule):
         raise AssertionError("no message is needed")
 
     def release_past_command(self, through, chain, bounds):
         raise AssertionError("no message is needed")
 
     erase_within_us = 0
-
-    def enable_removal_command(self):
-        raise AssertionError("nothing is erased")
 
     def erasure_command(self, within_us):
         raise AssertionError("nothing is erased")

@@ -7,6 +7,7 @@ is something to take, and no error but a typed one came back.
 
 from collections import Counter
 
+from raftq import levels
 from raftq.batch import encode, encode_stamp
 from raftq.errors import RaftqError
 from raftq.machine import Admitted, Bound, Meta, PastBound
@@ -197,7 +198,7 @@ class World:
     def release_past(self):
         """Passes every message, releases those that are not needed, and finishes the folding."""
         machine = self.machine
-        if header := machine.enable_passing_command():
+        if header := machine.activation_command(levels.KEPT_FILES):
             self.apply(header)
         bounds = tuple(
             PastBound(

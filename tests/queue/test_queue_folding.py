@@ -7,6 +7,7 @@ from queue_groups import Group, Transfer
 from queue_random import KINDS, PARTITIONS, RandomRun
 from queue_world import QUEUE, SECOND, Client, World, all_bytes, check_invariants, copy_of, offsets
 
+from raftq import levels
 from raftq.batch import encode
 from raftq.errors import InvalidArgument, ProducerFenced
 from raftq.machine import Passing, PastBound
@@ -101,7 +102,7 @@ def test_folding_takes_steps_that_a_restored_replica_continues(monkeypatch):
     world, client = behind_a_dead_letter(**CHURNED)
     churn(world, client, 12)
     monkeypatch.setattr(tick, "STEP_WORK", 4)
-    world.apply(world.machine.enable_passing_command())
+    world.apply(world.machine.activation_command(levels.KEPT_FILES))
     world.apply(
         world.machine.release_past_command(
             3, CHAIN, (PastBound(QUEUE, partition=0, offset=0, passed=99, arrival=0),)
@@ -205,7 +206,7 @@ def test_a_passed_backlog_folds_once_it_is_drained(monkeypatch):
 def test_duplicates_stay_on_record_within_the_audit_retention():
     world, client = behind_a_dead_letter(**CHURNED)
     churn(world, client, 3)
-    world.apply(world.machine.enable_passing_command())
+    world.apply(world.machine.activation_command(levels.KEPT_FILES))
     for audit_from, repeated, recorded_from in (0, [2, 6, 10], 0), (9, [10], 7), (13, [], 11):
         bound = PastBound(QUEUE, partition=0, offset=0, passed=13, arrival=0, audit_from=audit_from)
         world.apply(world.machine.release_past_command(3, CHAIN, (bound,)))

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import pytest
 from queue_world import DEFAULT, NOON, QUEUE, SECOND, Client, World, offsets
 
+from raftq import levels
 from raftq.batch import dedup_hash, encode
 from raftq.endings import KEY_DELETED
 from raftq.errors import InvalidArgument, QueueFull
@@ -372,7 +373,7 @@ def test_what_is_held_may_be_settled_and_what_is_dead_stays():
 @means("`keep_last`, `delete_key`", "subscriptions")
 def test_subscriptions_lose_removed_messages_as_they_do_expired_ones():
     world = World(configure=False)
-    world.apply(world.machine.enable_removal_command())
+    world.apply(world.machine.activation_command(levels.REMOVAL))
     world.configure(retain="log", index_keys=True)
     client = Client(world)
     world.publish(4, keys=[b"a"] * 4)

@@ -1,5 +1,6 @@
 """Finds a simulated cluster's only partition, and has its settled messages folded."""
 
+from raftq import levels
 from raftq.machine import PastBound
 
 
@@ -22,7 +23,7 @@ def pass_all(site, audit_from=None):
         ),
     )
     for header in (
-        machine.enable_passing_command(),
+        machine.activation_command(levels.KEPT_FILES),
         machine.release_past_command(*machine.released, (bound,)),
     ):
         group.propose(header, b"", lambda *_: None)

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from raftq import levels
 from raftq.endings import KEY_DELETED
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
@@ -51,7 +52,7 @@ class SparseWorld(World):
         group, partition = self.leading(name)
         ranges = [(offset, offset + 1) for offset in offsets]
         removal = encode_remove_messages(partition.queue, 0, 0, KEY_DELETED, ranges=ranges)
-        for header in filter(None, [group.machine.enable_removal_command(), removal]):
+        for header in filter(None, [group.machine.activation_command(levels.REMOVAL), removal]):
             replies = asyncio.Queue()
             group.propose(header, b"", lambda reply, _, put=replies.put_nowait: put(reply))
             reply = await replies.get()

@@ -120,13 +120,13 @@ class Truncator:
             old_for_some=max(audit_limits),
         )
         through = passing.choose(weights, self._tuning, has_room=not log.is_pressed)
-        # `enable_passing_command` returns None once the level is active. It is asked again after the
+        # `activation_command` returns None once the level is active. It is asked again after the
         # proposal, which may have been refused.
         if through > 0:
-            activation = machine.enable_passing_command()
+            activation = machine.activation_command(levels.KEPT_FILES)
             if activation is not None:
                 yield from self._proposer.propose_and_wait(activation, "activation")
-        is_activated = machine.enable_passing_command() is None
+        is_activated = machine.activation_command(levels.KEPT_FILES) is None
         return through if is_activated else Index(0)  # Rule 2.
 
     def _is_weighing_due(self, now: Micros) -> bool:

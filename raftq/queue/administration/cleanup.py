@@ -14,9 +14,9 @@ from raftq.ids import Partition, QueueId
 from raftq.limits import MAX_PARTITIONS
 from raftq.machine import Applied, Meta
 from raftq.queue.administration import idle_state
-from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.cleanup import CleanUp, encode_clean_up
 from raftq.queue.effects import Result
+from raftq.queue.feature_level import activation_command
 from raftq.queue.state.group import State, partition_key
 
 ROWS_MIN: Final = 32
@@ -32,7 +32,7 @@ def next_command(state: State, are_deleted: AreDeleted) -> bytes | None:
     """What the leader should propose, in a cluster that has `levels.CLEANUP`."""
     shared = state.shared
     if state.lacks_epochs and not state.has(levels.CLEANUP):
-        return encode_activate_level(levels.CLEANUP.level)
+        return activation_command(state, levels.CLEANUP)
     rows = len(shared.dropped) + len(shared.rotation)
     least = ROWS_MIN if state.has(levels.CLEANUP) else ROWS_MAX
     state.rows_checked = min(state.rows_checked, rows)
@@ -43,7 +43,7 @@ def next_command(state: State, are_deleted: AreDeleted) -> bytes | None:
         state.rows_checked = rows
         return None
     if not state.has(levels.CLEANUP):
-        return encode_activate_level(levels.CLEANUP.level)
+        return activation_command(state, levels.CLEANUP)
     return encode_clean_up(CleanUp(tuple(runs)))
 
 

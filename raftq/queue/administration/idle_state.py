@@ -11,8 +11,8 @@ from raftq.ids import Offset
 from raftq.limits import SECOND
 from raftq.machine import Bound
 from raftq.queue.administration import folding
-from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.cleanup import CleanUp, encode_clean_up
+from raftq.queue.feature_level import activation_command
 from raftq.queue.state.activity import IDS_MIN
 from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.state.group import State
@@ -65,7 +65,7 @@ class IdleScan:
         if state.has(levels.CLEANUP):
             return encode_clean_up(CleanUp((), tuple(found)))
         is_worthwhile = self._expired_ids >= _ACTIVATING_IDS
-        return encode_activate_level(levels.CLEANUP.level) if is_worthwhile else None
+        return activation_command(state, levels.CLEANUP) if is_worthwhile else None
 
 
 def _expired_ids(partition: Partition, now: int) -> int:

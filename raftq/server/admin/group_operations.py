@@ -10,14 +10,11 @@ move. A read of several is refused with Busy instead, so that the caller plans i
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from raftq import levels
 from raftq.errors import Busy, InvalidArgument, ProtocolError
 from raftq.ids import Micros, Partition, QueueId
 from raftq.limits import MAX_RECONFIGURED_MESSAGES
 from raftq.metadata.replies import Unfinished
 from raftq.queue.administration.withholding import can_withhold_expired
-from raftq.queue.commands import layout
-from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.reader import decode
 from raftq.queue.commands.sweep import PURGE, STARTS, Sweep
 from raftq.queue.machine import QueueMachine
@@ -31,13 +28,12 @@ from raftq.server.admin.all_readers import (
 )
 from raftq.server.dead_letters.read import dead_letter_reply
 from raftq.server.handlers.read import offset_at
+from raftq.server.routing.activation import activate_for_command
 from raftq.server.routing.dispatcher import serves
-from raftq.server.routing.executors import require
 from raftq.server.routing.locks import Locks
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import check_available, check_count, hosted
 from raftq.server.stats.logs import cursor_lags
-from raftq.server.subscriptions.copies import activate_expiry
 from raftq.wire import operations as ops
 from raftq.wire.cbor import MAX_ITEMS
 from raftq.wire.cursors import RESERVED_PREFIXES
@@ -76,20 +72,10 @@ async def _propose(call: ServerCall, fields: ops.Propose) -> ops.Count:
         if is_repeat(call.machine, fields["header"]):
             _check_partition_count(call.machine, fields)
             return {"count": 0}
-    await activate_expiry(call, fields["header"])
-    await _activate_ready_cancels(call, fields["header"])
+    await activate_for_command(call, fields["header"])
     reply = await _apply(call, fields)
     # Not getattr: every reply is a tuple, and has a `count` method.
     return {"count": reply.count if isinstance(reply, Purged | Redriven) else 0}
-
-
-async def _activate_ready_cancels(call: ServerCall, header: bytes) -> None:
-    """Raise the group's level before its first CANCEL_READY. Until then, released tools can replay its log."""
-    rule = levels.READY_CANCELS
-    if header and header[0] == layout.CANCEL_READY and not rule.at(call.machine.level):
-        # This leader may hear of the agreed level later than the node that accepted the request.
-        require(call.context, rule, call.context.host.identity.level)
-        await call.propose(encode_activate_level(rule.level))
 
 
 @serves(ops.GROUP_SWEEP)

@@ -19,6 +19,7 @@ from raftq.raft import Command
 from raftq.server.admin.move_steps import move_command
 from raftq.server.admin.partition_export import PIECE_BATCHES
 from raftq.server.context import NodeContext, machine_of
+from raftq.server.routing.activation import activate
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.router import Router
 from raftq.server.routing.server_call import ServerCall
@@ -175,19 +176,11 @@ def _first_singles(
 async def activate_for(call: ServerCall, command: move.Move, state: list[bytes]) -> None:
     """Raise the group's level if this state needs it. If the cluster cannot, the group refuses the state."""
     needed = state_stream.needed_level(state)
-    if levels.REMOVAL.at(needed):
-        rule = levels.REMOVAL
-        header = call.machine.enable_removal_command()
-    elif levels.KEPT_FILES.at(needed):
-        rule = levels.KEPT_FILES
-        header = call.machine.enable_passing_command()
-    else:
+    if not levels.KEPT_FILES.at(needed):
         return
-    if header is None:
-        return
-    if rule.at(call.context.host.identity.level):
-        await call.propose(header)
-    elif not command.is_external:
+    rule = levels.REMOVAL if levels.REMOVAL.at(needed) else levels.KEPT_FILES
+    is_active = await activate(call, rule)
+    if not is_active and not command.is_external:
         raise Busy("this node does not know the cluster's feature level yet; retry")
 
 

@@ -40,7 +40,6 @@ from raftq.metadata import (
 from raftq.observability.logs import logger
 from raftq.queue import commands
 from raftq.queue.administration.withholding import withholding_command
-from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.config import QueueConfig
 from raftq.queue.replies import DropWaits
 from raftq.server.context import NodeContext, machine_of
@@ -363,9 +362,9 @@ class Reconciler:
 
     def _activate_rule(self, group: Group, rule: levels.Rule) -> None:
         """Raise a group's log for an option. The metadata has this level, or it would not have the option."""
-        if not rule.at(machine_of(group).level):
+        header = machine_of(group).activation_command(rule)
+        if header is not None:
             # Admission holds later commands behind the activation.
-            header = encode_activate_level(rule.level)
             self._propose(group, ("rule", rule.level, group.group), header, lambda _: None)
 
     def _execute(

@@ -21,6 +21,7 @@ from functools import partial
 from itertools import chain, starmap
 from typing import Final
 
+from raftq import levels
 from raftq.backoff import Backoff
 from raftq.endings import KEY_DELETED, SUPERSEDED
 from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument
@@ -120,7 +121,7 @@ class Plan:
         return count
 
     async def _activate_level(self) -> None:
-        activation = machine_of(self._group).enable_removal_command()
+        activation = machine_of(self._group).activation_command(levels.REMOVAL)
         if activation is not None:
             await self._propose([activation])
 

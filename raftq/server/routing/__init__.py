@@ -4,6 +4,7 @@ router            dispatches or forwards a `request`, using `leaders` and their 
 awaiting_leader   holds requests during an election, and `awaiting_move` during a move
 dispatcher        runs the handler of a CONTROL operation on its executor (`executors`)
 server_call       what such a handler can do, with `metadata_changes`; `eager` runs it
+activation        raises a queue group's feature level for a request
 read_budget       paces the handlers that read a log in bulk
 response_sizes    estimates the memory that a request must reserve
 calls             the node's own requests, which `fan_out` splits by group or partition

@@ -22,19 +22,17 @@ Rules:
 
 from collections.abc import Callable, Iterable, Sequence
 
-from raftq import levels
 from raftq.errors import RETRY_SOON_SECONDS, Busy, RaftqError
 from raftq.host import Group
 from raftq.ids import GroupId, QueueId
 from raftq.limits import MAX_CURSORS
 from raftq.queue.administration.operations import last_subscription
 from raftq.queue.commands import SESSIONLESS, encode_subscribe, encode_unsubscribe
-from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.offsets import encode_set_cursor
-from raftq.queue.feature_level import concerns_expiry
 from raftq.queue.state import sweeps
 from raftq.queue.state.partition import Partition
 from raftq.queue_options import SubscriptionSpec
+from raftq.server.routing.activation import activate_for_command
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.locks import Locks
 from raftq.server.routing.server_call import ServerCall
@@ -121,17 +119,6 @@ class SubscriptionCopies:
         if holds:
             reply["holds"] = list(holds.items())
         return reply
-
-
-async def activate_expiry(call: ServerCall, header: bytes) -> None:
-    """Raise the group's level before its first command for a subscription that expires.
-
-    Below that level the state machine expires each copy by itself, whatever the other partitions do.
-    """
-    rule = levels.QUEUE_WIDE_SUBSCRIPTIONS
-    is_due = rule.begins(call.machine.level, call.context.host.identity.level)
-    if is_due and concerns_expiry(header):
-        await call.propose(encode_activate_level(rule.level))
 
 
 def _partitions(call: ServerCall, fields: ops.OfCopies) -> list[Partition]:
@@ -221,7 +208,7 @@ async def _apply(call: ServerCall, headers: Sequence[bytes]) -> None:
     This waits for every command, even after a failure, so that none is in flight once the lock is free.
     """
     if headers:
-        await activate_expiry(call, headers[0])  # The commands are all of one kind.
+        await activate_for_command(call, headers[0])  # The commands are all of one kind.
     outcomes = [call.submit(header) for header in headers]
     replies = [await outcome for outcome in outcomes]
     for reply in replies:

@@ -1,0 +1,30 @@
+"""Raises the feature level of a queue group for the request that is the first to need it."""
+
+from raftq import levels
+from raftq.queue.commands import layout
+from raftq.queue.feature_level import concerns_expiry
+from raftq.server.routing.executors import require
+from raftq.server.routing.server_call import ServerCall
+
+
+async def activate(call: ServerCall, rule: levels.Rule) -> bool:
+    """Raise the group's level for `rule` if the nodes have agreed on it. Return whether it is active."""
+    command = call.machine.activation_command(rule)
+    if command is None:
+        return True
+    is_agreed = rule.at(call.context.host.identity.level)
+    if is_agreed:
+        await call.propose(command)
+    return is_agreed
+
+
+async def activate_for_command(call: ServerCall, header: bytes) -> None:
+    """Raise the group's level if this command calls for it. Raises: UnsupportedVersion, Busy."""
+    if not header:
+        return  # Admission refuses it.
+    if concerns_expiry(header):
+        # Without this rule each copy of a subscription expires by itself, whatever the others do.
+        await activate(call, levels.QUEUE_WIDE_SUBSCRIPTIONS)
+    elif header[0] == layout.CANCEL_READY and not await activate(call, levels.READY_CANCELS):
+        # This leader may hear of the agreed level later than the node that accepted the request.
+        require(call.context, levels.READY_CANCELS, call.machine.level)
