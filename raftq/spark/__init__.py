@@ -10,6 +10,7 @@
     archived_logs/  reads a log archive
     files/       the data source's reads of data directories, log archives and backups
     pipeline/    the live source, the sink, export and replay
+    opening.py   tells log archives and backups from data directories
     backups/     reads and audits a backup
     logs/        reads Raft logs from data directories
     connection.py  how a driver or an executor reaches a cluster, with the requests in client.py

@@ -11,14 +11,16 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
-from raftq.archive.repository import find_archive
+from raftq.archive.repository import ArchiveRepository
 from raftq.errors import InvalidArgument
 from raftq.parsing import Duration, normalize_choice
 from raftq.past.inventory import data_directories, local_nodes
 from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.audits.scanned_logs import Logs
+from raftq.spark.backups.location import BackupLocation
 from raftq.spark.engines import engine_for_master, engine_for_session
 from raftq.spark.java import SparkUnavailableError
+from raftq.spark.opening import open_source
 from raftq.spark.paths import local_path, source_path
 from raftq.spark.report import AUDITS, AuditReport, AuditSummary, Finding
 from raftq.spark.session import is_local, session
@@ -244,11 +246,17 @@ def _opened(request: _Request) -> Iterator[_Audit]:
             raise SparkUnavailableError(
                 f"an audit needs the package {package}: `pip install '.[spark]'` in a checkout"
             ) from error
-    archive = _open_archive(request)
-    if archive is None and request.expectations != Expectations():
+    paths = [] if request.url else list(map(source_path, request.directories))
+    source = open_source(paths, request.backup)
+    if request.expectations != Expectations() and not isinstance(source, ArchiveRepository):
         raise InvalidArgument("--since, --until, --max-age and --extends need a log archive")
-    if stored := archive or _open_backup(request):
-        yield stored
+    has_cut_and_ledger = isinstance(source, BackupLocation) and request.ledger is not None
+    if request.ledger_is_before_cut and not has_cut_and_ledger:
+        raise InvalidArgument("--before-cut needs a backup and a ledger")
+    if isinstance(source, ArchiveRepository):
+        yield _archive_audit(source, request)
+    elif isinstance(source, BackupLocation):
+        yield _backup_audit(source, request)
     else:
         with _opened_logs(request) as logs:
             yield logs
@@ -260,15 +268,9 @@ def _ledgers(request: _Request) -> "Ledgers | None":
     return None if request.ledger is None else read_ledgers(_listed(request.ledger))
 
 
-def _open_archive(request: _Request) -> _Audit | None:
-    """None unless the request names a log archive."""
+def _archive_audit(repository: ArchiveRepository, request: _Request) -> _Audit:
     from raftq.spark.audits.archives.audit import ArchiveAudit  # noqa: PLC0415 - optional dependencies.
 
-    if request.url or request.backup is not None or request.ledger_is_before_cut:
-        return None
-    repository = find_archive(list(map(source_path, request.directories)))
-    if repository is None:
-        return None
     return ArchiveAudit(
         repository,
         _chosen(request.only),
@@ -280,17 +282,9 @@ def _open_archive(request: _Request) -> _Audit | None:
     )
 
 
-def _open_backup(request: _Request) -> _Audit | None:
-    """None if the request names logs."""
+def _backup_audit(location: BackupLocation, request: _Request) -> _Audit:
     from raftq.spark.backups.audit import BackupAudit, LedgerClaims, chosen_audits  # noqa: PLC0415
-    from raftq.spark.backups.location import find_backup  # noqa: PLC0415 - optional dependencies.
 
-    paths = [] if request.url else list(map(source_path, request.directories))
-    location = find_backup(paths, request.backup)
-    if request.ledger_is_before_cut and (location is None or request.ledger is None):
-        raise InvalidArgument("--before-cut needs a backup and a ledger")
-    if location is None:
-        return None
     chosen = chosen_audits(_names(request.only or ()))
     claims = LedgerClaims(
         _ledgers(request),

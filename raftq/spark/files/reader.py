@@ -12,13 +12,13 @@ import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 from pyspark.sql.types import StructType
 
-from raftq.archive.repository import find_archive
+from raftq.archive.repository import ArchiveRepository
 from raftq.errors import ClusterMismatch, ConnectionFailed, InvalidArgument
 from raftq.ids import METADATA_GROUP
 from raftq.past.catalog import Catalog
 from raftq.past.coverage import one_cluster
 from raftq.past.inventory import NodeFiles, data_directories, local_nodes
-from raftq.spark.backups.location import find_backup
+from raftq.spark.backups.location import BackupLocation
 from raftq.spark.files.archive_tables import plan_archive_tasks
 from raftq.spark.files.backup_tables import plan_tasks
 from raftq.spark.files.columns import replica_columns
@@ -29,6 +29,7 @@ from raftq.spark.logs import plan
 from raftq.spark.logs.copies import choose, find_copies
 from raftq.spark.logs.events import EventScan
 from raftq.spark.logs.skipped import find_skipped
+from raftq.spark.opening import open_source
 from raftq.spark.options import Options
 from raftq.spark.tables import (
     BATCHES,
@@ -60,11 +61,11 @@ class RaftqReader(DataSourceReader):
 
     def partitions(self) -> list[InputPartition]:
         options, schema = self.options, arrow_schema(self.schema)
-        # Any `s3://` URL is taken for a backup, so this must be tried first.
-        if options.backup is None and (archive := find_archive(options.paths)) is not None:
-            return list(map(InputPartition, plan_archive_tasks(archive, options, schema)))
-        if backup := find_backup(options.paths, options.backup):
-            return list(map(InputPartition, plan_tasks(backup, options, schema)))
+        source = open_source(options.paths, options.backup)
+        if isinstance(source, ArchiveRepository):
+            return list(map(InputPartition, plan_archive_tasks(source, options, schema)))
+        if isinstance(source, BackupLocation):
+            return list(map(InputPartition, plan_tasks(source, options, schema)))
         nodes = self._nodes()
         has_batches = options.table in {BATCHES, MESSAGES} or "batches" in schema.names
         needs_catalog = options.once or has_batches

@@ -4,12 +4,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from raftq.archive.repository import ArchiveRepository, find_archive
+from raftq.archive.repository import ArchiveRepository
 from raftq.client.options import OFFSET_MAX
 from raftq.client.partitions import PartitionClient
 from raftq.errors import InvalidArgument
 from raftq.spark.backups.location import BackupLocation, find_backup
 from raftq.spark.connection import Connection
+from raftq.spark.opening import open_source
 from raftq.spark.pipeline.recordings import duplicate_records, export_files, log_files
 from raftq.spark.pipeline.recordings.backup_files import open_backup
 from raftq.spark.pipeline.recordings.live_partition import LivePartition
@@ -31,7 +32,11 @@ Source = str | Path | Connection | BackupLocation | Sequence[str | Path]
 
 def backup_at(paths: Sequence[str | Path], name: str | None = None) -> BackupLocation | None:
     """The backup that the paths name, if they do. Raises: InvalidArgument."""
-    return find_backup([str(each if is_s3(each) else local_path(each)) for each in paths], name)
+    return find_backup(_resolved(paths), name)
+
+
+def _resolved(paths: Sequence[str | Path]) -> list[str]:
+    return [str(each if is_s3(each) else local_path(each)) for each in paths]
 
 
 def open_recording(
@@ -51,11 +56,10 @@ def open_recording(
     Raises: InvalidArgument, QueueNotFound, ConnectionFailed, Corrupted, OffsetOutOfRange.
     """
     queues = [queues] if isinstance(queues, str) else queues
-    if is_url(source):
-        source = Connection.resolve(str(source))
-    if (repository := _log_archive_at(source)) is not None:
+    opened = _opened(source)
+    if isinstance(opened, ArchiveRepository):
         found = open_log_archive(
-            repository,
+            opened,
             queues,
             span,
             allow_gaps=allow_gaps,
@@ -64,36 +68,36 @@ def open_recording(
         )
     elif span.is_bounded:
         raise InvalidArgument("--since and --until apply only if the source is a log archive")
-    elif isinstance(source, Connection):
-        connection = source
-        found = connection.call(lambda client: _open_cluster(client, connection, queues, failures))
-    elif isinstance(source, BackupLocation):
-        found = open_backup(source, queues)
-    elif root := _export_in_s3(given := [source] if isinstance(source, str | Path) else source):
-        found = export_files.open_export(root, queues, allow_gaps=allow_gaps)
-    elif backup := backup_at(given):
-        found = open_backup(backup, queues)
+    elif isinstance(opened, Connection):
+        found = opened.call(lambda client: _open_cluster(client, opened, queues, failures))
+    elif isinstance(opened, BackupLocation):
+        found = open_backup(opened, queues)
+    elif isinstance(opened, Path | S3Path):
+        found = export_files.open_export(opened, queues, allow_gaps=allow_gaps)
     else:
-        paths = list(map(local_path, given))
-        if len(paths) == 1 and export_files.has_manifest(paths[0]):
-            found = export_files.open_export(paths[0], queues, allow_gaps=allow_gaps)
-        else:
-            found = log_files.open_directories(paths, queues)
+        found = log_files.open_directories(opened, queues)
     return replace(found, allow_gaps=allow_gaps)
 
 
-def _log_archive_at(source: Source) -> ArchiveRepository | None:
+def _opened(
+    source: Source,
+) -> Connection | ArchiveRepository | BackupLocation | Path | S3Path | list[Path]:
+    """What the source names. A single path is an export, and a list holds data directories."""
     if isinstance(source, Connection | BackupLocation):
-        return None
-    paths = [source] if isinstance(source, str | Path) else source
-    return find_archive([path if is_s3(path) else local_path(path) for path in paths])
-
-
-def _export_in_s3(paths: Sequence[str | Path]) -> S3Path | None:
-    if len(paths) != 1 or not is_s3(paths[0]):
-        return None
-    root = S3Path(open_s3(str(paths[0])))
-    return root if export_files.has_manifest(root) else None
+        return source
+    if is_url(source):
+        return Connection.resolve(str(source))
+    paths = _resolved([source] if isinstance(source, str | Path) else source)
+    stored = open_source(paths)
+    if isinstance(stored, BackupLocation) and is_s3(paths[0]):
+        # Any other `s3://` URL passes for a backup, even that of an export.
+        root = S3Path(open_s3(paths[0]))
+        return root if export_files.has_manifest(root) else stored
+    if stored is not None:
+        return stored
+    directories = list(map(Path, paths))
+    is_export = len(directories) == 1 and export_files.has_manifest(directories[0])
+    return directories[0] if is_export else directories
 
 
 async def _open_cluster(
