@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from raftq.errors import Busy, QueueFull, RaftqError, StorageFull, UnsupportedVersion
 from raftq.limits import KIB
-from raftq.task_groups import at_most
+from raftq.task_groups import at_most, start_task
 from raftq.wire import operations as ops
 
 FRAGMENT_BYTES: Final = 1_000 * KIB
@@ -101,7 +101,7 @@ class PartitionCopy:
                 # The target assembles one fragmented piece at a time, and takes pieces in order.
                 is_alone = len(piece["data"]) > FRAGMENT_BYTES
                 await _until_at_most(0 if is_alone else _PIECES_AT_ONCE - 1, imports)
-                imports.append(_started(self._import(piece, start)))
+                imports.append(start_task(self._import(piece, start)))
                 if piece["stop"] >= end:
                     break
                 start = piece["stop"]
@@ -200,10 +200,3 @@ async def copy_partitions(
 async def _until_at_most(most: int, tasks: deque[asyncio.Future[None]]) -> None:
     while len(tasks) > most:
         await tasks.popleft()
-
-
-def _started(work: Awaitable[None]) -> asyncio.Future[None]:
-    """A task whose error may go unread."""
-    task = asyncio.ensure_future(work)
-    task.add_done_callback(lambda done: done.cancelled() or done.exception())
-    return task

@@ -65,6 +65,13 @@ async def finish_all(work: Iterable[Awaitable[Result]]) -> list[Result]:
     return cast("list[Result]", results)
 
 
+def start_task(work: Awaitable[Result]) -> asyncio.Future[Result]:
+    """A task whose error may go unread."""
+    task = asyncio.ensure_future(work)
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    return task
+
+
 async def cancel_all(tasks: Iterable[asyncio.Future[Any]]) -> None:
     """Cancel the tasks and wait for their ends. Their errors are discarded."""
     tasks = list(tasks)

@@ -1,30 +1,22 @@
 """Moves objects on threads, several at a time and within a limit of memory."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from hashlib import sha256
-from typing import Final, TypeVar
+from typing import Final
 
 from raftq.backup.manifest import Piece
 from raftq.backup.repository import Repository
 from raftq.env.offload import offload
 from raftq.limits import MIB
+from raftq.task_groups import start_task
 
 REQUESTS_MAX: Final = 16
 BYTES_MAX: Final = 16 * MIB
 """In flight for one command. A larger object goes alone."""
 THREADS: Final = REQUESTS_MAX + 8
 """What the loop's executor needs, so that the lock's renewal never waits for a transfer."""
-
-Result = TypeVar("Result")
-
-
-def _started(work: Awaitable[Result]) -> asyncio.Future[Result]:
-    """A task whose error may go unread."""
-    task = asyncio.ensure_future(work)
-    task.add_done_callback(lambda done: done.cancelled() or done.exception())
-    return task
 
 
 class Transfers:
@@ -113,7 +105,7 @@ class ReadAhead:
             if (size := size + piece.size) > BYTES_MAX // 2 and self._reads:
                 break
             read = earlier.pop(at, None)
-            self._reads[at] = read or _started(offload(self._repository.get, piece.digest))
+            self._reads[at] = read or start_task(offload(self._repository.get, piece.digest))
         for unused in earlier.values():
             unused.cancel()
         return await self._reads.pop(index)

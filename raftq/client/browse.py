@@ -11,17 +11,17 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftq.batch import Batch, read_header
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import Open
-from raftq.client.message import BaseMessage, Source, Target, messages_of
+from raftq.client.held import Detail, details_in, take_below, take_stored, unpack, without
+from raftq.client.message import BaseMessage
 from raftq.client.options import OFFSET_MAX
 from raftq.client.ports import SECOND_US
 from raftq.client.reading.absent import NO_OFFSETS, Absent
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, RaftqError
-from raftq.ids import Offset, Partition, SessionId
+from raftq.ids import Offset, Partition
 from raftq.limits import MIB
 from raftq.wire import operations as ops
 from raftq.wire.reading import StoredBatch
@@ -48,26 +48,6 @@ class Position(NamedTuple):
 
     partition: int
     offset: int
-
-
-class _Range(NamedTuple):
-    start: int
-    stop: int
-    state: str
-    delivery_count: int = 0
-    failures: int = 0
-    until_us: int = 0
-    reason: str = ""
-    error: str = ""
-
-    @property
-    def is_retry(self) -> bool:
-        return self.failures > 0 and self.state in WAITING
-
-    def is_among(self, states: Container[str]) -> bool:
-        return (
-            self.state in states or self.state == UNKNOWN or (self.is_retry and RETRYING in states)
-        )
 
 
 class Peeked(NamedTuple):
@@ -162,7 +142,7 @@ class Browser:
                 while offset is not None:
                     yield Position(partition, offset), None
                     ranges, offset = await self._ranges(info, partition, offset)
-                    wanted = [each for each in ranges if each.is_among(states)]
+                    wanted = [each for each in ranges if _is_among(each, states)]
                     async with aclosing(self._read(info, Partition(partition), wanted)) as steps:
                         async for step in steps:
                             yield step
@@ -173,23 +153,23 @@ class Browser:
 
     async def _ranges(
         self, info: QueueInfo, partition: int, start: int
-    ) -> tuple[list[_Range], int | None]:
+    ) -> tuple[list[Detail], int | None]:
         """The states from `start` on, without gaps, and where the next ones start."""
         try:
             held, stop, has_more = await self._held(info, partition, start)
         except ProtocolError:
-            return [_Range(start, OFFSET_MAX, UNKNOWN)], None
+            return [Detail(start, OFFSET_MAX, UNKNOWN)], None
         ranges = []
         for each in held:
-            ranges += [_Range(start, each.start, FINISHED), each]
+            ranges += [Detail(start, each.start, FINISHED), each]
             start = each.stop
-        ranges.append(_Range(start, stop, FINISHED))
+        ranges.append(Detail(start, stop, FINISHED))
         following = stop if has_more else None
         return [each for each in ranges if each.start < each.stop], following
 
     async def _held(
         self, info: QueueInfo, partition: int, start: int
-    ) -> tuple[list[_Range], int, bool]:
+    ) -> tuple[list[Detail], int, bool]:
         """One page of held messages, its end, and whether more follow. Raises: ProtocolError from an old leader."""
         group, name, subscription = info.groups[partition], self._queue, self._subscription
         with suppress(ProtocolError):
@@ -200,24 +180,19 @@ class Browser:
                 self._seconds,
                 group=group,
             )
-            return [_Range(*row) for row in details["ranges"]], details["stop"], details["more"]
-        # A leader of 0.6.0 reports no errors, and does not tell failures from other deliveries.
+            return [Detail(*row) for row in details["ranges"]], details["stop"], details["more"]
         request = ops.MESSAGE_STATES(
             name=name, subscription=subscription, partition=partition, start=start
         )
         reply = await self._router.call(request, self._seconds, group=group)
-        held = [
-            _Range(low, high, state, count, failures=count - (state == "in_flight"), until_us=until)
-            for low, high, state, count, until in reply["ranges"]
-        ]
-        return held, reply["stop"], reply["more"]
+        return details_in(reply), reply["stop"], reply["more"]
 
     async def _read(
-        self, info: QueueInfo, partition: Partition, ranges: Iterable[_Range]
+        self, info: QueueInfo, partition: Partition, ranges: Iterable[Detail]
     ) -> AsyncGenerator[tuple[Position, Peeked | None]]:
         pending, reads = deque(ranges), QueueReads(self._router, info, self._seconds)
         if any(each.state == FINISHED for each in pending):
-            pending = deque(_without(Absent(await reads.skipped(partition)), pending))
+            pending = deque(without(Absent(await reads.skipped(partition)), pending))
         while pending:
             offset = Offset(pending[0].start)
             yield Position(partition, offset), None
@@ -226,34 +201,23 @@ class Browser:
                 return
             absent = Absent.of_reply(reply, NO_OFFSETS)  # `pending` has no skipped offsets.
             for stored in reply.batches:
-                parts = _take(pending, stored.base_offset + read_header(stored.data).count)
-                parts = list(_without(absent, parts))
+                parts = take_stored(pending, stored, absent)
                 for count, peeked in enumerate(self._unpack(info, stored, parts), 1):
                     yield Position(partition, peeked.message.offset), peeked
                     if count % _SLICE_MESSAGES == 0:
                         await asyncio.sleep(0)
             if pending:
-                _take(pending, absent.offsets().first_from(pending[0].start))
+                take_below(pending, absent.offsets().first_from(pending[0].start))
             # Counted last, so that every read makes progress.
             self._bytes += sum(len(stored.data) for stored in reply.batches)
             await asyncio.sleep(0)
 
     def _unpack(
-        self, info: QueueInfo, stored: StoredBatch, parts: list[_Range]
+        self, info: QueueInfo, stored: StoredBatch, parts: list[Detail]
     ) -> Iterator[Peeked]:
-        target = Target(self._queue, info.id, "", info.groups[stored.partition], SessionId(0))
-        batch = None
-        for part in parts:
-            start, stop = Offset(max(part.start, stored.base_offset)), Offset(part.stop)
-            if start >= stop:
-                continue
-            try:
-                batch = batch or Batch(bytes(stored.data))
-                source = Source(target, self._client, batch, stored, 0, 0, start, stop)
-                messages = messages_of(source, BaseMessage)
-                source.headers(start)
-            except ProtocolError:
-                self._page.unreadable += stop - start
+        for part, messages in unpack(self._client, info, stored, parts):
+            if messages is None:
+                self._page.unreadable += part.stop - part.start
                 continue
             for message in messages:
                 problem = self._decrypt(message)
@@ -264,7 +228,7 @@ class Browser:
                     part.delivery_count,
                     until,
                     problem,
-                    part.is_retry,
+                    _is_retry(part),
                     part.error,
                 )
 
@@ -278,18 +242,9 @@ class Browser:
         return ""
 
 
-def _without(absent: Absent, ranges: Iterable[_Range]) -> Iterator[_Range]:
-    for each in ranges:
-        for part in absent.around(range(each.start, each.stop)):
-            yield each._replace(start=part.start, stop=part.stop)
+def _is_retry(row: Detail) -> bool:
+    return row.failures > 0 and row.state in WAITING
 
 
-def _take(pending: deque[_Range], end: int) -> list[_Range]:
-    """Remove and return what lies below the offset `end`."""
-    taken = []
-    while pending and pending[0].start < end:
-        first = pending.popleft()
-        if first.stop > end:
-            pending.appendleft(first._replace(start=end))
-        taken.append(first._replace(stop=min(first.stop, end)))
-    return taken
+def _is_among(row: Detail, states: Container[str]) -> bool:
+    return row.state in states or row.state == UNKNOWN or (_is_retry(row) and RETRYING in states)

@@ -5,7 +5,7 @@ Unlike a search in `browse`, a walk has no limit of its own. It yields after eac
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple, Self
 
@@ -106,7 +106,7 @@ class HeldMessages:
         start, has_more = offsets.start, True
         while has_more and start < offsets.stop:
             rows, start, has_more = await self._page(partition, start, tried)
-            wanted = _take(deque(filter(keeps, rows)), offsets.stop)
+            wanted = take_below(deque(filter(keeps, rows)), offsets.stop)
             async for step in self.read(partition, wanted):
                 yield step
             yield Step([], start)
@@ -127,17 +127,12 @@ class HeldMessages:
             stop = max(first.start, reply.first_offset)
             for stored in reply.batches:
                 stop = stored.base_offset + read_header(stored.data).count
-                parts = [
-                    row._replace(start=part.start, stop=part.stop)
-                    for row in _take(pending, stop)
-                    if row.stop > stored.base_offset
-                    for part in absent.around(range(max(row.start, stored.base_offset), row.stop))
-                ]
+                parts = take_stored(pending, stored, absent)
                 found += self._unpack(stored, parts, decrypt)
             stop = absent.offsets().first_from(stop)
             if stop <= first.start:  # The log has nothing of this row.
                 stop = first.stop
-            _take(pending, stop)
+            take_below(pending, stop)
             readable = [each for each in found if each is not None]
             # A read can go beyond the page, whose successor may want those messages.
             yield Step(readable, min(stop, rows[-1].stop), len(found) - len(readable))
@@ -151,17 +146,9 @@ class HeldMessages:
             return
         data = bytes(stored.data)
         identity = stored_batch(self._router.cluster, data, stored.partition, stored.base_offset)
-        target = reader_target(self._info, stored.partition)
-        batch = None
-        for part in parts:
-            start, stop = Offset(part.start), Offset(part.stop)
-            try:
-                batch = batch or Batch(data)
-                source = Source(target, self._client, batch, stored, 0, 0, start, stop)
-                messages = messages_of(source, BaseMessage)
-                source.headers(start)
-            except ProtocolError:
-                yield from [None] * (stop - start)
+        for part, messages in unpack(self._client, self._info, stored, parts):
+            if messages is None:
+                yield from [None] * (part.stop - part.start)
                 continue
             for message in messages:
                 try:
@@ -208,17 +195,13 @@ class HeldMessages:
         return reply
 
     async def _states(self, partition: int, start: int) -> tuple[list[Detail], int, bool]:
-        """A page from an older leader, which does not tell failures from deliveries."""
+        """A page from an older leader."""
         request = ops.MESSAGE_STATES(
             name=self.name, subscription=DEFAULT_SUBSCRIPTION, partition=partition, start=start
         )
         group = self._info.groups[partition]
         reply = await self._router.call(request, self._client.timeout, group=group)
-        rows = [
-            Detail(low, high, state, count, failures=count - (state == "in_flight"), until_us=until)
-            for low, high, state, count, until in reply["ranges"]
-        ]
-        return rows, reply["stop"], reply["more"]
+        return details_in(reply), reply["stop"], reply["more"]
 
     async def _with_statuses(self, partition: int, rows: list[Detail]) -> list[Detail]:
         """An older leader tells errors only to a user who may send."""
@@ -242,7 +225,47 @@ def _is_tried(detail: Detail) -> bool:
     return detail.delivery_count > 0 or detail.state == "dead"
 
 
-def _take(pending: deque[Detail], end: int) -> list[Detail]:
+def details_in(reply: ops.MessageStates) -> list[Detail]:
+    """The rows from a leader of 0.6.0, which reports no errors and does not tell failures from deliveries."""
+    return [
+        Detail(low, high, state, count, failures=count - (state == "in_flight"), until_us=until)
+        for low, high, state, count, until in reply["ranges"]
+    ]
+
+
+def unpack(
+    client: AsyncClient, info: QueueInfo, stored: StoredBatch, parts: list[Detail]
+) -> Iterator[tuple[Detail, list[BaseMessage] | None]]:
+    """Each part of a batch with its messages, still encrypted, or with None if they cannot be decoded."""
+    target = reader_target(info, stored.partition)
+    batch = None
+    for part in parts:
+        start, stop = Offset(part.start), Offset(part.stop)
+        try:
+            batch = batch or Batch(bytes(stored.data))
+            source = Source(target, client, batch, stored, 0, 0, start, stop)
+            messages = messages_of(source, BaseMessage)
+            source.headers(start)
+        except ProtocolError:
+            yield part, None
+        else:
+            yield part, messages
+
+
+def without(absent: Absent, rows: Iterable[Detail]) -> Iterator[Detail]:
+    for row in rows:
+        for part in absent.around(range(row.start, row.stop)):
+            yield row._replace(start=part.start, stop=part.stop)
+
+
+def take_stored(pending: deque[Detail], stored: StoredBatch, absent: Absent) -> list[Detail]:
+    """Remove what lies below the end of a batch, and return the parts that are present in it."""
+    take_below(pending, stored.base_offset)
+    end = stored.base_offset + read_header(stored.data).count
+    return list(without(absent, take_below(pending, end)))
+
+
+def take_below(pending: deque[Detail], end: int) -> list[Detail]:
     """Remove and return what lies below the offset `end`."""
     taken = []
     while pending and pending[0].start < end:

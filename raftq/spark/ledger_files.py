@@ -11,7 +11,7 @@ from raftq.env.lookups import files_below
 from raftq.limits import MIB
 from raftq.parsing import detect_encoding, parse_path
 from raftq.stores.opening import is_s3, open_s3
-from raftq.stores.s3_store import S3Store
+from raftq.stores.s3_store import ObjectReader, S3Store
 
 _SAMPLE_BYTES: Final = 256
 _HEADER_BYTES: Final = 4096
@@ -37,7 +37,7 @@ class LedgerFile(NamedTuple):
     def open(self) -> io.BufferedReader:
         """Raises: OSError."""
         if not isinstance(self.place, Path):
-            return io.BufferedReader(_Object(*self.place, self.size), MIB)
+            return io.BufferedReader(ObjectReader(*self.place, self.size), MIB)
         if self.tail and _tail(self.place, self.size) != self.tail:
             raise OSError("it was replaced during the audit")
         return self.place.open("rb")
@@ -105,26 +105,3 @@ def _in_s3(url: str) -> LedgerFile:
         return LedgerFile(f"{store}/{name}", (store, name), store.size(name))
     except FileNotFoundError:
         raise FileNotFoundError("there is no such object") from None
-
-
-class _Object(io.RawIOBase):
-    def __init__(self, store: S3Store, name: str, size: int) -> None:
-        self._store, self._name, self._size = store, name, size
-        self._position = 0
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._position = offset + (0, self._position, self._size)[whence]
-        return self._position
-
-    def readinto(self, buffer: Any) -> int:
-        start, stop = self._position, min(self._position + len(buffer), self._size)
-        data = self._store.read_range(self._name, start, stop) if start < stop else b""
-        buffer[: len(data)] = data
-        self._position += len(data)
-        return len(data)

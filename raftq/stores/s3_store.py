@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import IO, Final, TypeVar
+from typing import IO, Any, Final, TypeVar
 
 from raftq.backoff import Backoff
 from raftq.errors import InvalidArgument
@@ -310,3 +310,28 @@ class S3Store:
                 return False
         self._bucket.connections.has_slow_uploads = True
         return True
+
+
+class ObjectReader(io.RawIOBase):
+    """An object of a known size as a file. Each read is a request for a range."""
+
+    def __init__(self, store: S3Store, name: str, size: int) -> None:
+        self._store, self._name, self._size = store, name, size
+        self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = offset + (0, self._position, self._size)[whence]
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        start, stop = self._position, min(self._position + len(buffer), self._size)
+        data = self._store.read_range(self._name, start, stop) if start < stop else b""
+        buffer[: len(data)] = data
+        self._position += len(data)
+        return len(data)

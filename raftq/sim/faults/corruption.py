@@ -45,7 +45,6 @@ class Corrupter:
     """Corrupts files, and remembers the damaged entries of all nodes of a cluster."""
 
     def __init__(self) -> None:
-        self.corruptions = 0
         self._bad: dict[str, list[tuple[str, Index, Index]]] = {}
 
     def corrupt(self, node: str, disk: SimDisk, choose: random.Random) -> str:
@@ -59,7 +58,6 @@ class Corrupter:
         ]
         if not units:
             return "nothing to rot"
-        self.corruptions += 1
         unit = choose.choice(units)
         done = self._damage(disk, directory, unit, units, choose)
         for hit in done[1]:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Final
 
 from raftq.backup.locks import Lock
 from raftq.backup.store import delete_or_replace
@@ -18,7 +18,7 @@ from raftq.env.clock import RealClock
 from raftq.env.threads import RealThread
 from raftq.errors import Busy, RaftqError
 from raftq.limits import MIB
-from raftq.stores.s3_store import S3Store
+from raftq.stores.s3_store import ObjectReader, S3Store
 
 LOCKS: Final = "_raftq_locks"
 """Parquet readers skip a name that begins with an underscore."""
@@ -63,7 +63,7 @@ class S3Path:
 
     def open(self) -> IO[bytes]:
         """For reading, in ranges."""
-        return io.BufferedReader(_Ranges(self), _READ_BYTES)
+        return io.BufferedReader(ObjectReader(self.store, self.key, self.size), _READ_BYTES)
 
     def upload(self, data: bytes | IO[bytes]) -> None:
         """Raises: Busy if the lock is gone, because another run may have written these messages."""
@@ -78,29 +78,6 @@ class S3Path:
     def check_lock(self) -> None:
         if not S3Path(self.store, self.lock).exists():
             raise Busy(f"this export has lost its lock on {self.store}; repeat it")
-
-
-class _Ranges(io.RawIOBase):
-    def __init__(self, path: S3Path) -> None:
-        self._path, self._position = path, 0
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._position = (0, self._position, self._path.size)[whence] + offset
-        return self._position
-
-    def readinto(self, buffer: Any) -> int:
-        path, start = self._path, self._position
-        stop = min(start + len(buffer), path.size)
-        data = path.store.read_range(path.key, start, stop) if start < stop else b""
-        buffer[: len(data)] = data
-        self._position += len(data)
-        return len(data)
 
 
 @contextmanager
