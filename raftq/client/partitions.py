@@ -28,7 +28,7 @@ from raftq.errors import InvalidArgument, RaftqError, SequenceGap
 from raftq.ids import Offset, Partition, QueueId
 from raftq.limits import PRODUCER_WINDOW
 from raftq.placement.partitioner import partition_for
-from raftq.tasks import cancel_all, together
+from raftq.task_groups import cancel_all, together
 from raftq.wire import operations as ops
 from raftq.wire.reading import BatchFields, StoredBatch, fields_of
 from raftq.wire.requests import ACKS_QUORUM

@@ -122,7 +122,7 @@ Rules
 Files
 -----
     machine          dispatches commands; `repeats` spots operator commands that would change nothing
-    queries, spans   aliases of released paths that pickles name
+    moving/          moves between groups, backups and standbys
     administration/  partitions, subscriptions, dead letters, timers, retention, read-only queries
     producing/       admission and apply of publishes
     consuming/       deliveries, acks, leases, sessions, transactions

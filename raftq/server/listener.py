@@ -24,7 +24,7 @@ from raftq.limits import (
 )
 from raftq.observability.logs import logger
 from raftq.observability.repeats import Repeats
-from raftq.pending import PendingConnections, Stage
+from raftq.pending_connections import PendingConnections, Stage
 from raftq.server.access.guard import Guard, NeedsConfirmation, Services
 from raftq.server.access.login_throttle import LoginDelayed
 from raftq.server.buffers.requests import Upload, is_exempt

@@ -38,7 +38,7 @@ from raftq.limits import MAX_MESSAGE_BYTES
 from raftq.placement.federation import HOLD_PREFIX
 from raftq.plurals import counted
 from raftq.redaction import printable
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _POLL_SECONDS: Final = 0.1

@@ -17,7 +17,7 @@ from raftq.federation.mirrors.mirror import producer_name
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.client import PipelineClient, producer_id
 from raftq.spark.connection import Connection
-from raftq.tasks import together
+from raftq.task_groups import together
 
 _TASK_MESSAGES: Final = 1_000_000
 

@@ -33,7 +33,7 @@ from raftq.spark.pipeline.replaying import player
 from raftq.spark.pipeline.replaying.audience import Flow, Numbered
 from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT
 from raftq.spark.pipeline.replaying.player import Played, ReplaySchedule, ReplayTarget
-from raftq.tasks import together
+from raftq.task_groups import together
 
 _ACKNOWLEDGEMENT_SECONDS: Final = 1.0
 """A delivery can overtake the acknowledgement of its publish. After this long, the batch is read instead."""

@@ -43,7 +43,7 @@ from raftq.spark.pipeline.replaying import deliverable
 from raftq.spark.pipeline.replaying.audience import Audience, Flow, Numbered
 from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, DuplicateMarker, TargetIds
 from raftq.spark.pipeline.replaying.time_order import TimeOrder
-from raftq.tasks import at_most, together
+from raftq.task_groups import at_most, together
 
 _UNPACED_SHARDS: Final = 4
 """Played at a time by one task at full speed. A timed replay plays all of them together."""

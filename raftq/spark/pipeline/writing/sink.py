@@ -42,7 +42,7 @@ from raftq.spark.pipeline.writing.write_history import (
     WriteRun,
 )
 from raftq.spark.versions import DataSourceStreamArrowWriter
-from raftq.tasks import together
+from raftq.task_groups import together
 
 _VERSIONS: Final = 1 << 30
 

@@ -33,7 +33,7 @@ from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.writing.compat import OldProducers
 from raftq.spark.pipeline.writing.fencing import DRIVER, RunFence, producer_name
 from raftq.spark.pipeline.writing.stored_rows import StoredRows
-from raftq.tasks import together
+from raftq.task_groups import together
 
 ROWS_PER_VERSION: Final = 1 << 32
 
