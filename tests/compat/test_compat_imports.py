@@ -1,20 +1,45 @@
-"""The client's released module paths import, and values that a release pickled load."""
+"""Released paths import, and values that a release pickled load."""
 
 import pickle
 from importlib import import_module
+from pkgutil import resolve_name
 from typing import get_type_hints
 
 import pytest
 from compat_pickles import contents
-from compat_processes import LAST_TWO, RELEASES, run_script
+from compat_processes import HERE, LAST_TWO, RELEASES, run_script
 
 import raftq
+from raftq.compat import MOVED
 from raftq.past import record
 
 
 @pytest.fixture(params=RELEASES)
 def tree(request, tree_of):
     return tree_of(request.param)
+
+
+def chosen(paths, of_spark):
+    """The paths that need the extra spark, or the others."""
+    if of_spark:
+        pytest.importorskip("pyspark", reason="needs the extra spark")
+    return [path for path in paths if path.startswith("raftq.spark") == of_spark]
+
+
+@pytest.mark.parametrize("of_spark", [False, True])
+def test_every_path_that_a_release_offered_imports(of_spark):
+    _comment, *paths = (HERE / "offered_paths.txt").read_text().splitlines()
+    for library in () if of_spark else ("django", "eventsourcing", "kombu"):
+        pytest.importorskip(library, reason="raftq.contrib needs it")
+    for path in chosen(paths, of_spark):
+        assert resolve_name(path) is not None
+
+
+@pytest.mark.parametrize("of_spark", [False, True])
+def test_a_moved_module_is_one_object_under_both_paths(of_spark):
+    for path in chosen(MOVED, of_spark):
+        assert import_module(path) is import_module(MOVED[path])
+        assert import_module(path).__spec__.name == MOVED[path]
 
 
 def test_every_released_client_module_imports(tree):

@@ -23,8 +23,9 @@ from raftq.client.encryption import Keyring
 from raftq.env.entropy import RealEntropy
 from raftq.env.tls import certificates
 from raftq.errors import Corrupted
+from raftq.spark import connection
 from raftq.spark.batch_arrays import BatchArrays
-from raftq.spark.pipeline import blocks, connection, live
+from raftq.spark.pipeline import blocks, live
 from raftq.spark.source import RaftqDataSource
 from raftq.wire.reading import StoredBatch
 
