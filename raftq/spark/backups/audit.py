@@ -163,7 +163,7 @@ class BackupAudit:
             scanned = [cast("Scanned", next(results)) for _ in range(count)]
             partition = PartitionAudit(self._tally, place, saved, state, scanned)
             partition.run(has_ledger=ledgers is not None)
-            messages += partition.backlog.messages
+            messages += partition.messages
             contents[place.queue, place.partition] = partition.contents()
         check = partial(check_receipts, contents, are_before_cut=self._claims.is_before_cut)
         for tally, unsaved in shuffle.reduce(check):
