@@ -22,7 +22,7 @@ from typing import Any, TextIO
 
 from raftq.client.ledger import digest_of, header_line
 from raftq.limits import SEGMENT_BYTES_MAX, SNAPSHOT_EVERY_ENTRIES
-from raftq.past.replay import Replay
+from raftq.log_replay import Replay
 from raftq.raft.entry import COMMANDS, Command, Entry, build
 from raftq.raft.ready import SnapshotMeta
 

@@ -61,6 +61,7 @@ MOVED: Final = {
     "raftq.env.s3_settings": "raftq.stores.s3_settings",
     "raftq.env.s3_store": "raftq.stores.s3_store",
     "raftq.env.stores": "raftq.stores.opening",
+    "raftq.past.replay": "raftq.log_replay",
     "raftq.pending": "raftq.pending_connections",
     "raftq.queue.queries": "raftq.queue.administration.queries",
     "raftq.queue.spans": "raftq.queue.structures.spans",

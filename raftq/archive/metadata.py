@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from raftq.archive.format import Cataloged, Origin
 from raftq.errors import Corrupted, MomentOutOfRange
 from raftq.ids import ClusterId, Micros, NodeIncarnation, QueueId
+from raftq.log_replay import Replay
 from raftq.metadata import MetadataMachine, history
 from raftq.metadata.records import Group
 from raftq.past.record import BEGINNING, RecordedLog, ReplayableRange, Start, begin
-from raftq.past.replay import Replay
 
 
 def metadata_machine(origin: Origin) -> MetadataMachine:

@@ -27,10 +27,10 @@ from raftq.env.offload import offload
 from raftq.errors import Corrupted, MomentOutOfRange
 from raftq.ids import METADATA_GROUP, GroupId, Index, Micros
 from raftq.limits import MIB, SECOND
+from raftq.log_replay import Replay
 from raftq.machine import Machine
 from raftq.past.cluster import LiveLog
 from raftq.past.record import ReplayableRange, Start, begin, replay_to, utc
-from raftq.past.replay import Replay
 from raftq.raft.entry import COMMANDS, Entry, commands
 from raftq.storage.batch_index import stamped
 

@@ -14,9 +14,8 @@ Questions about the past
     waits            adds due times and backlogs to those events, for Spark's table `attempts`
     moves            the steps of partition moves, and the groups that a partition has been in
 
-Logs to replay
+Logs to replay, with `raftq.log_replay`
 
-    replay           applies entries to a private state machine
     record           the interface to one group's log, and the range that can be replayed
     cluster          logs fetched from the leaders of a running cluster
     lease            the log lease, which keeps those logs from being compacted during a replay

@@ -11,9 +11,9 @@ from contextlib import closing
 from itertools import chain, islice
 
 from raftq.errors import Corrupted
+from raftq.log_replay import AnyMachine, Replay
 from raftq.past.location import Location, open_file
 from raftq.past.record import BEGINNING, Start
-from raftq.past.replay import AnyMachine, Replay
 from raftq.raft.entry import Entry
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage.reader import Replica, entries_in

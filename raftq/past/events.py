@@ -21,8 +21,8 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from raftq.batch import PUBLISH, read_stamp
+from raftq.log_replay import AppliedCommand, Replay
 from raftq.past.moves import Guests, Transitions, state_of
-from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.administration.queries import DELAYED, IN_FLIGHT, READY, Standing, standings
 from raftq.queue.commands import layout
 from raftq.queue.commands.commit import Commit

@@ -18,6 +18,7 @@ from contextlib import aclosing
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument
 from raftq.ids import Offset, Partition
+from raftq.log_replay import Replay
 from raftq.past.difference import Event
 from raftq.past.lease import holding
 from raftq.past.moves import Stay, state_of, stays
@@ -31,7 +32,6 @@ from raftq.past.record import (
     read_entries,
     replay_to,
 )
-from raftq.past.replay import Replay
 from raftq.past.tracker import MessageTracker
 from raftq.plurals import counted
 from raftq.queue.machine import QueueMachine

@@ -21,8 +21,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId
+from raftq.log_replay import AppliedCommand
 from raftq.metadata.records import PastMove
-from raftq.past.replay import AppliedCommand
 from raftq.queue.administration.queries import Standing
 from raftq.queue.administration.skipped import range_of
 from raftq.queue.commands import layout, move

@@ -22,8 +22,8 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import MomentOutOfRange
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.limits import SECOND
+from raftq.log_replay import AnyMachine, Replay
 from raftq.metadata.records import PastMove
-from raftq.past.replay import AnyMachine, Replay
 from raftq.raft.entry import Entry
 
 Told = Callable[[int, int], None]

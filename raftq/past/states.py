@@ -18,12 +18,12 @@ from raftq.client.options import Moment, moment_us
 from raftq.errors import InvalidArgument, MomentOutOfRange
 from raftq.ids import GroupId, Index, Micros, Partition, QueueId
 from raftq.limits import SECOND
+from raftq.log_replay import Replay
 from raftq.metadata.history import MOVES_KEPT
 from raftq.past.lease import holding
 from raftq.past.lives import partition_of
 from raftq.past.moves import Guests, Stay, begun_by, state_of, stays
 from raftq.past.record import Source, Told, replay_to, utc
-from raftq.past.replay import Replay
 from raftq.queue.administration.queries import (
     Standing,
     SubscriptionStats,

@@ -22,6 +22,7 @@ from raftq.batch import PUBLISH, read_header, read_stamp
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange
 from raftq.ids import Index, Micros, Offset, Partition, Term
+from raftq.log_replay import AppliedCommand
 from raftq.machine import Buffer, Meta
 from raftq.past.difference import (
     EXPORTED,
@@ -37,7 +38,6 @@ from raftq.past.difference import (
 from raftq.past.log_batches import stores_message
 from raftq.past.moves import Guests, Stay, Transition, Transitions, state_of
 from raftq.past.record import ReplayableRange, Start, utc
-from raftq.past.replay import AppliedCommand
 from raftq.queue.administration.queries import READY, RELEASED, Standing, standings
 from raftq.queue.commands import layout
 from raftq.queue.commands.core import Ack, Extend, Nack

@@ -16,9 +16,9 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from raftq.ids import Partition, QueueId
+from raftq.log_replay import Replay
 from raftq.past.events import ARRIVED, HELD, LogEvent, partition_event, partitions_in_service
 from raftq.past.moves import state_of
-from raftq.past.replay import Replay
 from raftq.queue.administration.queries import DELAYED, READY, standings
 from raftq.queue.journal import DEPARTED, REMOVED, WAITING, Change
 from raftq.queue.machine import QueueMachine

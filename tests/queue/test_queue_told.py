@@ -10,10 +10,10 @@ from queue_random import PARTITIONS, random_log
 from queue_world import QUEUE
 
 from raftq.client.transport.queue_info import QueueInfo
+from raftq.log_replay import AppliedCommand
 from raftq.machine import Applied
 from raftq.past.moves import Stay
 from raftq.past.record import BEGINNING
-from raftq.past.replay import AppliedCommand
 from raftq.past.tracker import MessageTracker
 from raftq.queue.machine import QueueMachine
 

@@ -15,9 +15,9 @@ from spark_compacted import BODIES, PRODUCER, Leader, Replica
 from spark_replicas import QUEUE, Author, write_ledger, write_replica
 
 from raftq.errors import Corrupted, InvalidArgument
+from raftq.log_replay import Replay
 from raftq.past.events import LogEvent, changes
 from raftq.past.record import BEGINNING, Start
-from raftq.past.replay import Replay
 from raftq.queue import commands
 from raftq.raft.entry import Command
 from raftq.spark.audits import cuts, integrity, replays, sequences

@@ -11,9 +11,9 @@ from spark_replicas import QUEUE, Author, rows, write_replica
 
 from raftq import levels
 from raftq.errors import InvalidArgument
+from raftq.log_replay import Replay
 from raftq.machine import Meta
 from raftq.past.record import BEGINNING
-from raftq.past.replay import Replay
 from raftq.queue import commands
 from raftq.queue.commands import SESSIONLESS, move
 from raftq.queue.commands.activate import encode_activate_level

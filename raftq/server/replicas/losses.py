@@ -9,11 +9,12 @@ from typing import NamedTuple
 
 from raftq import batch
 from raftq.host.history import complement
-from raftq.ids import Micros, Offset
-from raftq.machine import Kept, Meta
+from raftq.ids import Offset
+from raftq.log_replay import Replay
+from raftq.machine import Kept
 from raftq.queue.commands.losses import LostRange
 from raftq.queue.machine import QueueMachine
-from raftq.raft.entry import COMMANDS, NOOP, Entry, commands
+from raftq.raft.entry import COMMANDS, Entry, commands
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage.kept.files import KeptFiles
 from raftq.storage.kept.format import Key
@@ -74,23 +75,19 @@ def _replay(
     stored: Replica, snapshot: SnapshotMeta, open_file: OpenFile
 ) -> tuple[QueueMachine, dict[Key, Offset]]:
     """The state after the last entry, and each partition's first offset in the log."""
-    machine, starts, before = QueueMachine(), dict[Key, Offset](), snapshot.log_time
+    machine = QueueMachine()
     with closing(open_file(snapshot_name(snapshot.index))) as file:
         machine.restore(body_slices(file, read_header(file, stored.incarnation)[1]))
+    replay = Replay(machine, snapshot.index, snapshot.log_time)
+    starts: dict[Key, Offset] = {}
     for entry in _entries(stored, open_file):
-        is_new, at = entry.index > snapshot.index, (entry.index, entry.term, entry.log_time)
-        if is_new and entry.kind == NOOP:
-            machine.leader_changed(Meta(*at, 0), Micros(max(entry.log_time - before, 0)))
-        before = entry.log_time
-        for position, (header, body) in enumerate(
-            commands(entry) if entry.kind == COMMANDS else ()
-        ):
+        if entry.index > snapshot.index:
+            replay.apply(entry)
+        for header, _ in commands(entry) if entry.kind == COMMANDS else ():
             if len(header) == batch.STAMP_BYTES and header[0] == batch.PUBLISH:
                 stamp = batch.read_stamp(header)
                 key = Key(stamp.queue, stamp.partition, stamp.arrival)
                 starts.setdefault(key, stamp.base_offset)
-            if is_new:
-                machine.apply(Meta(*at, position), header, body)
     return machine, starts
 
 

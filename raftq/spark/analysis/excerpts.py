@@ -16,10 +16,10 @@ from raftq.batch import PUBLISH, Batch, Buffer, read_stamp
 from raftq.calls.reading import task_name
 from raftq.errors import Corrupted, ProtocolError
 from raftq.limits import MIB
+from raftq.log_replay import AppliedCommand, Replay
 from raftq.past import events, waits
 from raftq.past.events import LogEvent
 from raftq.past.moves import Guests, Transitions, state_of
-from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.commands import Configure, layout
 from raftq.queue.commands.move import FENCE
 from raftq.queue.commands.reader import decode

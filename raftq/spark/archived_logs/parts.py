@@ -18,8 +18,8 @@ from raftq.archive.format import Interval, OffsetRange
 from raftq.archive.repository import ArchiveRepository
 from raftq.env.offload import map_on_threads
 from raftq.errors import Corrupted, InvalidArgument
+from raftq.log_replay import Replay
 from raftq.past.record import Start
-from raftq.past.replay import Replay
 from raftq.queue.machine import QueueMachine
 from raftq.raft.entry import Entry
 

@@ -32,9 +32,9 @@ from xxhash import xxh3_128_digest
 
 from raftq.errors import Corrupted
 from raftq.ids import METADATA_GROUP
+from raftq.log_replay import Replay
 from raftq.past.moves import EVERYTHING
 from raftq.past.record import Start
-from raftq.past.replay import Replay
 from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.ranges import union
 from raftq.raft.entry import Entry, is_whole, verify

@@ -28,8 +28,8 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from raftq.errors import Corrupted
+from raftq.log_replay import AppliedCommand, Replay
 from raftq.past.events import ARRIVED, DECLARED, FINISHED, HELD, LogEvent, changes, open_deliveries
-from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.audits.activity import Activity

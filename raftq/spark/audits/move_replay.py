@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 
 from raftq.errors import RaftqError
 from raftq.ids import QueueId
+from raftq.log_replay import AppliedCommand
 from raftq.metadata.records import PastMove
 from raftq.past.catalog import Catalog
 from raftq.past.moves import Transitions
-from raftq.past.replay import AppliedCommand
 from raftq.queue.administration.skipped import skipped, unexplained, without_size
 from raftq.queue.commands import layout
 from raftq.queue.commands.move import ACTIVATE, FENCE, VERIFY, Move, read_move

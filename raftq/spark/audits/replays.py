@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 from raftq.errors import Busy, Corrupted
 from raftq.ids import Index, Micros
 from raftq.limits import MIB
+from raftq.log_replay import Replay
 from raftq.past import directory as directories
-from raftq.past.replay import Replay
 from raftq.queue.machine import QueueMachine
 from raftq.spark.audits.cuts import ReplaySpan, ReplayStart
 from raftq.spark.audits.lifecycle import EventSummary

@@ -9,11 +9,11 @@ import numpy as np
 import pyarrow as pa
 
 from raftq.errors import Corrupted
+from raftq.log_replay import AppliedCommand, Replay
 from raftq.past import directory as directories
 from raftq.past import waits
 from raftq.past.events import KINDS, LogEvent, events_of_steps
 from raftq.past.record import BEGINNING, Start
-from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.machine import QueueMachine
 from raftq.raft.entry import Entry
 from raftq.spark.logs.plan import Planned, SegmentChunk, distinct_chunks, most_recent, within
