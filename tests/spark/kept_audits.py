@@ -2,6 +2,7 @@
 
 import asyncio
 
+from support.pieces import encode_piece
 from support.server_world import SECOND
 
 from raftq.host.tuning import Tuning
@@ -39,7 +40,7 @@ def rewrite_kept(directory, change):
     data = b""
     for old in (piece for file in files.files.values() for piece in file.pieces):
         for batches in filter(None, change(read_piece(directory, old).intact)):
-            piece, encoded = formats.encode_piece(old.key, batches, file=999, position=len(data))
+            piece, encoded = encode_piece(old.key, batches, file=999, position=len(data))
             pieces.append(piece)
             data += encoded
     checksum, end = formats.encode_rows(pieces)

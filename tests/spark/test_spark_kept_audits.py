@@ -11,6 +11,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from kept_audits import TUNING, churn, violations
 from support.kept_files import accept_loss
+from support.pieces import encode_piece
 from support.server_moves import call, groups_of, move
 from support.server_offline import audited, exported, life, rows, save
 from support.server_world import CLIENT_PORT, World
@@ -92,7 +93,7 @@ def rewrite(directory, change):
     files, pieces, data = open_kept(directory, list_names(directory)), [], b""
     for old in (piece for file in files.files.values() for piece in file.pieces):
         batches = list(map(change, read_piece(directory, old).intact))
-        piece, more = formats.encode_piece(old.key, batches, file=999, position=len(data))
+        piece, more = encode_piece(old.key, batches, file=999, position=len(data))
         pieces, data = [*pieces, piece], data + more
     checksum, end = formats.encode_rows(pieces)
     LOSSES["all"](directory)

@@ -9,6 +9,7 @@ from compaction_world import append, make, run_pass
 from repair_world import CLASSES, batch
 from storage_files import units_of
 from storage_world import INCARNATION, MEMBERS, World
+from support.pieces import encode_piece
 
 from raftq.past import steps
 from raftq.past.inventory import NodeFiles, scan, scan_all
@@ -235,7 +236,7 @@ def with_kept(batches, *, per_piece):
     world.write_and_sync(0, reset=install(world, meta))
     for at in range(0, len(batches), per_piece):
         part = batches[at : at + per_piece]
-        piece, more = formats.encode_piece(
+        piece, more = encode_piece(
             formats.Key(queue=5, partition=3, arrival=0), part, file=1, position=len(data)
         )
         pieces, data = [*pieces, piece], data + more

@@ -4,6 +4,7 @@ import random
 from pathlib import Path
 
 import pytest
+from support.pieces import encode_piece
 
 from raftq.storage import small_file
 from raftq.storage.kept import format as formats
@@ -35,7 +36,7 @@ def directory_of(pieces):
     """A file for each list of batches."""
     directory, checksums = {}, {}
     for number, batches in enumerate(pieces, 1):
-        piece, data = formats.encode_piece(KEY, batches, file=number, position=0)
+        piece, data = encode_piece(KEY, batches, file=number, position=0)
         checksums[number], rows = formats.encode_rows([piece])
         directory[formats.file_name(number)] = data + rows
     manifest = formats.encode_manifest(formats.Manifest(complete_through=50, checksums=checksums))

@@ -61,7 +61,6 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         self._parts = parts
         self._router = parts.router
         self._sessions = parts.sessions
-        self._settling = parts.settling
         self._committer = committer
         self._seconds = seconds
         self._is_open = False

@@ -185,16 +185,6 @@ class PieceBuilder:
         return piece, table + self._bodies
 
 
-def encode_piece(
-    key: Key, batches: Sequence[StoredBatch], *, file: int, position: int
-) -> tuple[Piece, bytes]:
-    """Encode a whole piece at once."""
-    builder = PieceBuilder(key)
-    for batch in batches:
-        builder.add(batch)
-    return builder.encode(file=file, position=position)
-
-
 def decode_table(piece: Piece, data: bytes) -> Table | None:
     """Decode a piece's table, or return None if it fails its checksum."""
     if xxh3_64_intdigest(data) != piece.checksum:

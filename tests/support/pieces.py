@@ -1,0 +1,15 @@
+"""Builds pieces of kept files."""
+
+from collections.abc import Sequence
+
+from raftq.storage.kept.format import Key, Piece, PieceBuilder, StoredBatch
+
+
+def encode_piece(
+    key: Key, batches: Sequence[StoredBatch], *, file: int, position: int
+) -> tuple[Piece, bytes]:
+    """Encode a whole piece at once."""
+    builder = PieceBuilder(key)
+    for batch in batches:
+        builder.add(batch)
+    return builder.encode(file=file, position=position)
