@@ -1,0 +1,39 @@
+"""A view of a ready queue that ends some messages instead of delivering them."""
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+
+from raftq.queue.effects import Effect
+from raftq.queue.ordering.ready_queue import SpanSource
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+from raftq.queue.structures.spans import Span, SpanFields
+
+
+@dataclass(slots=True)
+class CheckedSource(ABC):
+    """A `SpanSource` that checks each head of another. It lasts for one receive."""
+
+    source: SpanSource
+    partition: Partition
+    subscription: Subscription
+    now: int
+    effects: list[Effect]
+    """The command's effects, to which ending a message adds."""
+    ended: int = 0
+    """How many spans it has ended. A subclass bounds this, so that a receive cannot stall the group."""
+
+    @abstractmethod
+    def head(self) -> Span | None:
+        """The first span that may be delivered, after ending those before it."""
+
+    def take_head(self, stop: int) -> None:
+        self.source.take_head(stop)
+
+    def take(self, count: int, taken: list[SpanFields]) -> int:
+        """No shortcut: every head must be checked."""
+        del count, taken
+        return 0
+
+    def finish_delivery(self) -> None:
+        self.source.finish_delivery()

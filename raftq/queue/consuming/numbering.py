@@ -1,0 +1,38 @@
+"""Applies each numbered command of a session only once, by the rules in `state.sessions`."""
+
+from collections.abc import Sequence
+
+from raftq.machine import Meta
+from raftq.queue.commands import By
+from raftq.queue.replies import StoredReply
+from raftq.queue.state.group import State
+from raftq.queue.state.sessions import Session, out_of_window, taken_over, unknown_session
+
+
+def begin_command(state: State, meta: Meta, kind: int, by: By) -> Session | StoredReply:
+    """Return the session if the command should run, or else its stored reply or error."""
+    session = state.sessions.get(by.session)
+    if session is None:
+        return unknown_session(by.session)
+    if by.attachment != session.attachment:
+        return taken_over(session, by.attachment)
+    state.touch(session)
+    session.used = meta.log_time
+    session.want(by.wanted)
+    refused = out_of_window(session, by)
+    if refused is not None:
+        return refused
+    answered = session.answer(by.number, kind)
+    return session if answered is None else answered
+
+
+def is_new_command(state: State, by: By, earlier: Sequence[By]) -> bool:
+    """Whether `begin_command` is certain to let the command run, after the `earlier` ones of its entry."""
+    session = state.sessions.get(by.session)
+    if session is None or by.attachment != session.attachment or by.number in session.replies:
+        return False
+    for other in earlier:
+        # An earlier command may use up this number, or give up its reply.
+        if other.session == by.session and (other.number == by.number or other.wanted > by.number):
+            return False
+    return out_of_window(session, by) is None

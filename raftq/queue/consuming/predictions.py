@@ -1,0 +1,109 @@
+"""The replies of the simplest DELIVER and ACK, computed without changing anything.
+
+A leader may respond with these before it applies the entry (`raftq.queue.prediction`). A wrong one
+would give a consumer messages that it does not hold, so keep them in step with `deliver` and
+`settle`, and return None in any doubt.
+"""
+
+from collections.abc import Sequence
+
+from raftq.ids import Micros, QueueId
+from raftq.limits import MAX_IN_FLIGHT_MESSAGES
+from raftq.machine import Meta
+from raftq.queue.commands import Ack, By, Deliver, Taker
+from raftq.queue.consuming.deliver import in_rotation
+from raftq.queue.consuming.held import find_held
+from raftq.queue.consuming.numbering import is_new_command
+from raftq.queue.ordering.ready_queue import FifoQueue
+from raftq.queue.replies import Delivered, Delivery, Range, Settled, TakerResult
+from raftq.queue.state.group import State
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+
+Arrivals = dict[Partition, tuple[int, int]]
+"""What an entry publishes before its DELIVER: the number of messages, and a bound on the size of each."""
+
+
+def predict_ack(state: State, command: Ack) -> Settled | None:
+    """The reply of `ack` if it names one range that its delivery holds; otherwise None."""
+    if len(command.items) != 1:
+        return None
+    (item,) = command.items
+    held = find_held(state, item)
+    if held is None or not held.partition.config.is_predictable:
+        return None
+    is_held = any(span.start <= item.start and item.stop <= span.stop for span in held.flight.held)
+    return Settled(()) if is_held else None
+
+
+def predict_deliver(
+    state: State, meta: Meta, command: Deliver, arrivals: Arrivals, acks: Sequence[By]
+) -> Delivered | None:
+    """The reply of `deliver` after these publishes and acks; None unless it is certain.
+
+    It is certain if each taker is a new request that gets messages, all of them for the first time,
+    from plain FIFO queues, and well within its byte limit. An ack cannot change what those deliver.
+    """
+    earlier = list(acks)
+    number = state.shared.next_delivery
+    # These stand in for the changes that the earlier takers will make to the state.
+    rotation: dict[tuple[QueueId, str], int] = {}
+    taken: dict[Subscription, int] = {}
+    results = []
+    for taker in command.takers:
+        by = By(taker.session, taker.attachment, taker.number, taker.wanted)
+        if not is_new_command(state, by, earlier):
+            return None
+        earlier.append(by)
+        key = (taker.queue, taker.subscription)
+        rotation.setdefault(key, state.shared.rotation.get(key, 0))
+        hosted = in_rotation(state, taker, state.sessions[taker.session], rotation)
+        picked = _predict_pick(taker, hosted, arrivals, taken)
+        if not picked:
+            return None
+        first_partition, _ = picked[0]
+        rotation[key] = first_partition.number + 1
+        deliveries = []
+        for partition, found in picked:
+            visibility = taker.visibility_us or partition.config.visibility_timeout_us
+            where = (partition.queue, partition.number, taker.subscription)
+            deadline = Micros(meta.log_time + visibility)
+            deliveries.append(Delivery(number, *where, deadline, (found,)))
+            number += 1
+        results.append(TakerResult(taker.session, taker.number, tuple(deliveries)))
+    return Delivered(tuple(results))
+
+
+def _predict_pick(
+    taker: Taker, hosted: list[Partition], arrivals: Arrivals, taken: dict[Subscription, int]
+) -> list[tuple[Partition, Range]] | None:
+    """The ranges that `deliver` gives the taker after the messages in `taken`, to which it adds them."""
+    messages = taker.max_messages
+    message_bytes = taker.max_bytes
+    picked = []
+    for partition in hosted:
+        subscription = partition.subscriptions.get(taker.subscription)
+        if subscription is None or not (partition.is_plain and partition.config.is_predictable):
+            return None
+        ready = subscription.ready_queue
+        if type(ready) is not FifoQueue or subscription.throttle or subscription.sweeps:
+            return None
+        arrived, size_bound = arrivals.get(partition, (0, 0))
+        new = ready.new_range_after(partition.next_offset, arrived)
+        if new is None:
+            return None
+        before = taken.get(subscription, 0)
+        new_start, new_stop = new
+        start = new_start + before
+        count = min(messages, new_stop - start)
+        if not count:
+            continue
+        message_bytes -= count * max(size_bound, partition.sizes.size_bound)
+        # The first message of a receive may exceed the byte limit.
+        fits = message_bytes > 0 or taker.max_messages == 1
+        if not fits or subscription.in_flight_messages + before >= MAX_IN_FLIGHT_MESSAGES:
+            return None
+        messages -= count
+        taken[subscription] = before + count
+        picked.append((partition, Range(start, start + count, 1)))
+    return picked
