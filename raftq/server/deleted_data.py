@@ -54,7 +54,7 @@ class DueTimes:
         """Return None if no round has found them due yet, and 0 if there are none."""
         place = (partition.queue, partition.number)
         if place not in self._times:
-            return None if _deleted_end(partition) else Micros(0)
+            return None if partition.line.deleted_end else Micros(0)
         due = self._times[place]
         if due is None:
             return None
@@ -86,7 +86,7 @@ def add_deleted_data(row: ops.PartitionStatus, group: Group, partition: Partitio
     if not (has_erasure or partition.config.index_keys):
         return  # Otherwise every log with a limit would report its expired messages.
     reasons = list(_keepers(group, partition))
-    if not has_erasure and _deleted_end(partition):
+    if not has_erasure and partition.line.deleted_end:
         reasons.append(_reason("compaction"))
     if reasons:
         row["deleted_data"] = reasons
@@ -117,15 +117,9 @@ def _reason(name: str, until: int | None = None) -> ops.DeletedData:
     return {"reason": name, "text": _EXPLANATIONS[name], "until": until}
 
 
-def _deleted_end(partition: Partition) -> int:
-    """Return the offset after the newest deleted message that is not truncated, or else 0."""
-    end = max(partition.line.floor, partition.line.removed.end)
-    return end if end > partition.line.released else 0
-
-
 def _keepers(group: Group, partition: Partition) -> Iterator[ops.DeletedData]:
     """Yield what keeps deleted messages from being due."""
-    end = _deleted_end(partition)
+    end = partition.line.deleted_end
     if not end:
         return
     # A full search could stall the leader, so only one step is taken. That covers most partitions.

@@ -19,6 +19,7 @@ from raftq.queue.effects import Available
 from raftq.queue.machine import QueueMachine
 from raftq.queue.snapshots.encoding import capture
 from raftq.queue.structures.ranges import RangeSet
+from raftq.sim.checks.offset_lines import check_line
 
 NOON = 1_760_000_000_000_000
 SECOND = 1_000_000
@@ -265,7 +266,6 @@ def check_invariants(machine):
             assert each.saved == b"".join(capture(each, state.level).stream())
     for queue, partition, _ in machine.partitions():
         stats = machine.describe(queue, partition)
-        assert stats.released <= stats.needed_from <= stats.next_offset
         assert stats.needed_from <= stats.first_offset <= stats.next_offset
         check_retention(machine._state.partitions[queue, partition])
         check_standings(machine, stats)
@@ -310,8 +310,7 @@ def check_retention(partition):
         partition.sizes.between(*part) for part in counted
     )
     assert partition.backlog.messages == sum(stop - start for start, stop in counted)
-    removed = partition.line.removed.covered(partition.line.keep_from, partition.next_offset)
-    assert partition.line.removed_bytes == sum(partition.sizes.between(*part) for part in removed)
+    check_line(partition)
     for subscription in partition.subscriptions.values():
         remembered = {
             reason: gone.count_below(partition.next_offset)

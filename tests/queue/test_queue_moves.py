@@ -129,7 +129,7 @@ def test_a_message_whose_expiry_a_tick_has_postponed_is_not_delivered_after_a_mo
     site.group.clock.now += SECOND
     site.group.tick()
     move_to(site, Group(2, site.group.clock, skew=-9 * SECOND))
-    assert site.partition(0).messages
+    assert site.partition(0).backlog.messages
     assert site.receive(0, 1, 0, "default", 20) == []
 
 

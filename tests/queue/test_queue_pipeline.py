@@ -90,8 +90,8 @@ class Pipeline:
             for partition in self.machine._state.partitions.values():
                 messages = self.config.messages_share(partition.number)
                 size = self.config.bytes_share(partition.number)
-                assert not messages or partition.messages <= messages
-                assert not size or partition.message_bytes <= size
+                assert not messages or partition.backlog.messages <= messages
+                assert not size or partition.backlog.message_bytes <= size
         del self.held[:-20]
 
     def some_held(self):

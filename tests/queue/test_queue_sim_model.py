@@ -18,6 +18,7 @@ from raftq.queue.commands.core import encode_redrive, encode_tick
 from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
 from raftq.queue.commands.sweep import REDRIVE, Sweep, encode_sweep
 from raftq.queue.replies import Delivered, Delivery, Range, Settled
+from raftq.queue.structures.ranges import union
 from raftq.sim.checks.queue_model import QueueModel
 from raftq.sim.checks.replication import ViolationError
 
@@ -146,6 +147,33 @@ def test_an_unlawful_answer_is_seen(said):
     world.publish(3)
     with pytest.raises(ViolationError, match=said):
         UNLAWFUL[said](world, client)
+
+
+@pytest.mark.parametrize(
+    ("retain", "fields", "said"),
+    [
+        (False, {"released": 3}, "keep_from and end are out of order"),
+        (True, {"needed_from": 1}, "keep_from and end are out of order"),
+        (False, {"needed_from": 3}, "needs a message below"),
+        (False, {"passed": 5}, "passed and end are out of order"),
+        (False, {"floor": 1}, "is not a log"),
+        (False, {"log_start": 4}, "disagrees with the option"),
+        (False, {"void": union([(4, 5)])}, "a later message"),
+        (False, {"released": 2, "deleted_in_use": union([(1, 2)])}, "still has a record"),
+        (False, {"lost": union([(2, 3)])}, "is_folded is unset"),
+        (False, {"folded": union([(2, 3)])}, "is_folded is unset"),
+        (True, {"removed": union([(2, 3)])}, "removed_bytes"),
+    ],
+)
+def test_a_broken_offset_line_is_seen(retain, fields, said):
+    world = Watched(retain="log") if retain else Watched()
+    client = Client(world)
+    world.publish(4)
+    client.ack(client.take(2))
+    for name, value in fields.items():
+        setattr(world.machine.partition_state(QUEUE, 0).line, name, value)
+    with pytest.raises(ViolationError, match=said):
+        world.model.after_entry(world.machine, Meta(world.index, 1, world.now, 0), world.now)
 
 
 def test_a_key_with_two_consumers_is_seen():

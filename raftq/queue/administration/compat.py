@@ -12,7 +12,7 @@ from itertools import islice, takewhile
 from typing import Any, Final
 
 from raftq.machine import Applied, Meta
-from raftq.queue.administration.expiry import end_messages, note_ended
+from raftq.queue.administration.expiry import end_messages
 from raftq.queue.administration.tick import (
     IN_STEPS,
     ON_DEADLINE,
@@ -101,7 +101,7 @@ def _end_lifetimes(state: State, meta: Meta, due: Deadline, most: int) -> tuple[
     ended, work = RangeSet(), 0
     while (first := partition.timers.next_expiry()) and first[0] <= meta.log_time and work < most:
         start, stop = first[2].pop()
-        note_ended(ended, start, stop)
+        ended.include(start, stop)
         # With per-key ordering, each message is looked up in its key's FIFO.
         work += 1 if partition.traits.keys is None else stop - start
     _, effects = end_messages(state, meta, partition, ended)

@@ -53,11 +53,6 @@ def end_messages(
     return pieces, effects
 
 
-def note_ended(ended: RangeSet, start: int, stop: int) -> None:
-    for part in list(ended.missing(start, stop)):  # Both schedules may have a message.
-        ended.add(*part)
-
-
 def _pop_step(partition: Partition, now: int, most: int) -> tuple[RangeSet, int]:
     """Remove due entries from the schedules; return their messages and the work.
 
@@ -73,7 +68,7 @@ def _pop_step(partition: Partition, now: int, most: int) -> tuple[RangeSet, int]
         if stop - start > left:
             stop = _reach(partition, start, stop, left)
         first[2].remove_first_part(entry, stop)
-        note_ended(ended, start, stop)
+        ended.include(start, stop)  # Both schedules may have a message.
         left -= stop - start
         entries += 1
     # Each call also scans the schedules, so it counts as a part of the step at least.

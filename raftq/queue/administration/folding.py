@@ -45,7 +45,7 @@ def search(partition: Partition, start: int, now: int, most: int) -> tuple[int |
             return first, first
         for known in partition.origins.annulled.values():
             first, _ = next(known.covered(low, high), (high, high))
-            if first < min(high, partition.line.audit_from):
+            if first < high and first < partition.line.audit_from:
                 return first, first
     return None, stop if stop < limit else 0
 
@@ -100,10 +100,7 @@ def _limit(partition: Partition, now: int) -> int:
         each.is_joining or is_unsorted(each) for each in partition.subscriptions.values()
     ):
         return 0
-    if partition.line.removed:
-        return partition.held_from(partition.line.passed)
-    # Without removals, no message from `keep_from` on is gone.
-    return partition.held_from(min(partition.line.passed, partition.line.keep_from))
+    return partition.held_from(partition.line.foldable_below)
 
 
 def _reach(partition: Partition, start: int, stop: int, most: int) -> int:

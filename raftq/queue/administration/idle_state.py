@@ -54,7 +54,7 @@ class IdleScan:
             if (partition := state.partitions.get(key := self._round.pop())) is None:
                 continue
             first, start = None, self._offsets.pop(key, 0)
-            if partition.line.needed_from < partition.line.passed:
+            if partition.line.has_passed_needed:
                 first, self._offsets[key] = folding.search(partition, start, now, _SEARCHED_RECORDS)
                 work += _SEARCH_WORK
             self._expired_ids += (ids := _expired_ids(partition, now))

@@ -615,8 +615,7 @@ def revive_dead(partition: Partition, subscription: Subscription, dead: list[Dea
     for span in dead:
         partition.unfinish(subscription, span.start, span.stop)
         # A redriven message no longer expires.
-        for start, stop in list(partition.line.void.covered(span.start, span.stop)):
-            partition.line.void.remove(start, stop)
+        partition.line.reinstate(span.start, span.stop)
         # Reset the failure count, but keep the delivery count and history.
         revived = Span(span.start, span.stop, span.delivery_count, 0, span.history)
         partition.revive(subscription, revived)

@@ -71,7 +71,7 @@ def kept(state: State) -> Iterator[Kept]:
 
 
 def expiring(state: State) -> Iterator[Kept]:
-    logs = [each for each in state.activity.active.values() if each.line.log_start is not None]
+    logs = [each for each in state.activity.active.values() if each.line.is_log]
     return (
         _kept(each) for each in logs if each.config.retain_seconds_us or each.config.retain_bytes
     )
@@ -101,10 +101,8 @@ def _kept_in_transit(state: State, transit: Transit) -> Kept:
     elif transit.export is not None:
         # The fence has fixed the state, and its batches must not need more than that state says.
         splits_first = transit.export.partition.is_opted_in
-        truncated_to, end = (
-            transit.export.partition.line.released,
-            transit.export.partition.next_offset,
-        )
+        truncated_to = transit.export.partition.line.released
+        end = transit.export.partition.next_offset
         needed_from = truncated_to
     elif transit.phase == GONE:
         needed_from, end = OFFSET_MAX, transit.passed
@@ -184,7 +182,7 @@ def _kept(partition: Partition) -> Kept:
         Micros(config.retain_seconds_us) or None,
         config.retained_bytes_share(partition.number) or None,
         Offset(partition.line.released),
-        Offset(max(partition.line.passed, partition.line.released)),
+        Offset(partition.line.logged_from),
         Offset(partition.next_offset),
         partition.arrival,
         splits_first=partition.is_opted_in,
@@ -374,7 +372,7 @@ def expire(state: State, meta: Meta, command: Expire) -> Result[LogsExpired]:
 
 def _expire(state: State, partition: Partition, bound: int, now: int) -> int:
     """Raise a log's floor to `bound`; return the number of messages discarded."""
-    if partition.line.log_start is None:
+    if not partition.line.is_log:
         return 0
     floor = min(bound, partition.next_offset)
     if floor <= partition.line.floor:

@@ -25,7 +25,7 @@ _MARKER: Final = "raftq-skipped-settled"
 
 def withholding_command(partition: Partition, below: int) -> bytes | None:
     """Return the command that raises the marker to an offset, or None if that would change nothing."""
-    if below <= max(withheld_below(partition), partition.line.released):
+    if below <= partition.line.skip_truncated(withheld_below(partition)):
         return None
     return encode_set_cursor(
         SESSIONLESS, queue=partition.queue, partition=partition.number, cursor=_MARKER, offset=below

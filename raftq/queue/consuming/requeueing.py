@@ -178,7 +178,7 @@ def _still_deliverable(
     start = span.start
     stop = span.stop
     if start < partition.line.floor:
-        start = min(stop, partition.line.floor)
+        start = partition.line.skip_trimmed(start, stop)
         partition.discard(subscription, span.start, start, RETENTION)
         subscription.ready_queue.end(span.start, start)
     remaining: Iterable[tuple[int, int]] = ((start, stop),)

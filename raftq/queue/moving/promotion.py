@@ -74,7 +74,7 @@ def _install(
     partition.holds.clear()  # They belong to mirrors of the primary.
     _skip_to(partition, standby.copied)
     truncated_index, _ = state.shared.released
-    if truncated_index and partition.line.released < partition.line.needed_from:
+    if truncated_index and partition.line.truncatable:
         partition.truncate_below(partition.line.needed_from)  # This log may be truncated further.
     state.put_transit(transit)
     effects = loading.install(state, transit, meta.log_time)

@@ -41,8 +41,7 @@ def state_bytes(partition: Partition) -> int:
 
 def _lasting_bytes(partition: Partition) -> int:
     size = partition.traits.size + (partition.versions.stored_bytes if partition.versions else 0)
-    ranges = len(partition.sizes) + len(partition.line.void) + len(partition.line.folded)
-    ranges += len(partition.line.removed) + len(partition.line.deleted_in_use)
+    ranges = len(partition.sizes) + partition.line.budgeted_ranges
     ranges += sum(map(len, partition.origins.annulled.values()))
     for each in partition.subscriptions.values():
         ranges += sum(map(len, (each.finished, each.folded, *each.discarded_ranges.values())))

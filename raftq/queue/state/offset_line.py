@@ -18,8 +18,8 @@ Two more boundaries say where the bodies are. They move independently of those a
 Five sets hold the exceptions: `void`, `lost`, `folded`, `removed` and `deleted_in_use`. They may overlap.
 What each subscription has finished is not known here. `Partition.gone` combines the two.
 
-Other code may pass a boundary on, or look into one set. Only this class changes a field, computes with a
-boundary or combines sets, so that a new way for a message to end is taught to one class.
+Other code may pass a boundary on, compare an offset with it, or look into one set. Only this class changes a
+field, computes with a boundary or combines sets. A new ending would otherwise be missed by one of the copies.
 `broken_invariants` has the invariants, which the simulator asserts.
 """
 
@@ -68,11 +68,12 @@ class OffsetLine:
         self.passed = 0
         """A RELEASE_PAST has taken the messages below this offset out of this group's log."""
         self.audit_from = 0
-        """The passed messages below this offset are beyond the audit retention."""
+        """The passed messages below this offset are beyond the audit retention. Apply does not cap it."""
         self.void = empties.RANGES
-        """Expired, cancelled and duplicate messages from `needed_from` on, which must not be delivered.
+        """Expired, cancelled and duplicate messages, which must not be delivered.
 
-        A message that expires in flight is ended when it is requeued.
+        A message that expires in flight is ended when it is requeued. Members below `needed_from` are dropped
+        whenever that rises.
         """
         self.lost = empties.RANGES
         """The messages that a forced recovery has given up. In a log they are absent although not gone."""
@@ -87,7 +88,30 @@ class OffsetLine:
         self.deleted_in_use = empties.RANGES
         """The messages that were in flight or dead when `delete_key` removed them. A requeue needs the reason."""
 
+    def broken_invariants(self) -> Iterator[str]:
+        """Describe each invariant that does not hold. Between two commands, all of them must."""
+        if not self.released <= self.needed_from <= self.keep_from <= self.end:
+            yield "released, needed_from, keep_from and end are out of order"
+        if self.passed > self.end:
+            yield "passed and end are out of order"
+        if self.floor and not self.is_log:
+            yield "it has a floor, but is not a log"
+        for ranges in self.void, self.lost, self.folded, self.removed, self.deleted_in_use:
+            if ranges.end > self.end:
+                yield "a set has an offset that a later message will get"
+        for ranges in self.folded, self.removed, self.deleted_in_use:
+            if ranges and ranges.count_below(self.released):
+                yield "a truncated message still has a record"
+        if (self.folded or self.lost) and not self.is_folded:
+            yield "is_folded is unset, so a node that cannot load the state could be sent it"
+        if self.removed_bytes != self._removed_bytes_in(0, self.end):
+            yield "removed_bytes is not the size of the removed messages"
+
     # Questions about the boundaries.
+
+    @property
+    def is_log(self) -> bool:
+        return self.log_start is not None
 
     @property
     def end(self) -> int:
@@ -113,11 +137,41 @@ class OffsetLine:
         """The offset below which `removed` may have forgotten members."""
         return max(self.released, min(self.floor, self.audit_from))
 
+    @property
+    def logged_from(self) -> int:
+        """The lowest offset whose batch may still be in the group's log."""
+        return max(self.passed, self.released)
+
+    @property
+    def foldable_below(self) -> int:
+        """The end of the passed messages that may be gone. From `keep_from` on, only removed ones are."""
+        return self.passed if self.removed else min(self.passed, self.keep_from)
+
+    @property
+    def has_passed_needed(self) -> bool:
+        """Whether a truncation has passed a message that may still be needed."""
+        return self.needed_from < self.passed
+
+    @property
+    def truncatable(self) -> int:
+        """The number of offsets that a truncation up to `needed_from` would drop."""
+        return self.needed_from - self.released
+
+    @property
+    def deleted_end(self) -> int:
+        """The offset after the newest trimmed or removed message that is not truncated, or else 0."""
+        end = max(self.floor, self.removed.end)
+        return end if end > self.released else 0
+
     def skip_unneeded(self, start: int) -> int:
         return max(start, self.needed_from)
 
     def skip_truncated(self, start: int) -> int:
         return max(start, self.released)
+
+    def truncated_end(self, stop: int) -> int:
+        """The end of the truncated offsets below `stop`."""
+        return min(self.released, stop)
 
     def skip_trimmed(self, start: int, stop: int) -> int:
         """The first offset of [start, stop) that a log's retention has not expired, or else `stop`."""
@@ -128,6 +182,24 @@ class OffsetLine:
     def first_retained(self, start: int) -> int:
         """The lowest offset from `start` on whose message stays readable when it is finished."""
         return self.removed.first_missing(max(start, self.keep_from))
+
+    def retains_all(self, start: int, stop: int) -> bool:
+        """Whether a log retains every message in this non-empty range. After any loss, the answer is no."""
+        return start >= self.keep_from and not self.lost and not self.removed.overlaps(start, stop)
+
+    def skip_bodiless(self, start: int) -> int:
+        """Pass over removed offsets, and then lost ones. The result may be a removed one again."""
+        return self.lost.first_missing(self.removed.first_missing(start))
+
+    @property
+    def bodiless(self) -> tuple[RangeSet, ...]:
+        """The sets of messages that no replica serves, even where a log retains the others."""
+        return self.removed, self.lost
+
+    @property
+    def budgeted_ranges(self) -> int:
+        """The number of ranges that count against the state budget. Only a recovery adds to `lost`."""
+        return len(self.void) + len(self.folded) + len(self.removed) + len(self.deleted_in_use)
 
     def receivable(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
         """The parts of [start, stop) that a new subscription may receive, if they are not gone."""
@@ -142,10 +214,11 @@ class OffsetLine:
     @property
     def retained_bytes(self) -> int:
         """The size of the messages that a log retains."""
-        first = max(self.keep_from, self.needed_from)
-        if first >= self.end:
-            return 0
-        return self._sizes.between(first, self.end) - self.removed_bytes
+        return self.bytes_from(self.keep_from)
+
+    def bytes_from(self, start: int) -> int:
+        """The size of the messages from `start` on, which is at most `keep_from`, less `removed_bytes`."""
+        return self._sizes.between(start, self.end) - self.removed_bytes if start < self.end else 0
 
     def unremoved_from(self, start: int) -> tuple[int, int]:
         """The number of messages from `start` on that are not removed, and a bound on their size."""
@@ -154,6 +227,11 @@ class OffsetLine:
         if start <= self.keep_from:
             return messages, size - self.removed_bytes
         return messages, min(size, self.retained_bytes)
+
+    @property
+    def removed_messages(self) -> int:
+        """The number of removed messages from `earliest` on."""
+        return self.count_removed_from(self.earliest)
 
     def count_removed_from(self, start: int) -> int:
         return self.removed.count() - self.removed.count_below(start)
@@ -183,7 +261,7 @@ class OffsetLine:
     def raise_needed_from(self, lowest: int) -> bool:
         """Note the lowest offset that a subscription needs; return whether `needed_from` rose."""
         if self.log_start is not None:
-            lowest = min(lowest, max(self.log_start, self.floor))
+            lowest = min(lowest, self.keep_from)
         if lowest <= self.needed_from:
             return False
         self.needed_from = lowest
@@ -215,9 +293,9 @@ class OffsetLine:
         for part in list(self.void.missing(start, stop)):
             self.void.add(*part)
 
-    def reinstate(self, start: int, stop: int) -> list[tuple[int, int]]:
-        """Undo `annul`, and return the parts that were void."""
-        return self.void.take(start, stop)
+    def reinstate(self, start: int, stop: int) -> None:
+        """Undo `annul`."""
+        self.void.take(start, stop)
 
     def note_lost(self, ranges: Iterable[tuple[int, int]]) -> None:
         self.is_folded = True

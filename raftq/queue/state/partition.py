@@ -306,9 +306,9 @@ class Partition:
         self.sealed = sealed
         if config.is_sqs:
             self.timers.retention_us = config.message_ttl_us
-        if config.is_log and self.line.log_start is None:
+        if config.is_log and not self.line.is_log:
             self.line.begin_log()
-        elif not config.is_log and self.line.log_start is not None:
+        elif not config.is_log and self.line.is_log:
             self.line.end_log()
             self.trim()
 

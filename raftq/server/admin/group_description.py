@@ -21,7 +21,7 @@ from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.failures import failures_of
 from raftq.server.stats.hosted import check_available, frozen, hosted
-from raftq.server.stats.logs import log_status, removed_messages
+from raftq.server.stats.logs import log_status
 from raftq.server.stats.presence import NodeStats
 from raftq.wire import operations as ops
 
@@ -114,7 +114,7 @@ class GroupDescription:
                 row["log"] = log_status(partition, name)
             if partition.versions is not None:
                 row["keys"] = len(partition.versions)
-                row["removed"] = removed_messages(partition)
+                row["removed"] = partition.line.removed_messages
             if erasure is not None:
                 row["erasure"]["due_since"] = self.erasure.due_since(call.group, partition)
             add_deleted_data(row, call.group, partition)

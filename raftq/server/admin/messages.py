@@ -95,7 +95,7 @@ def _hosted_log(call: ServerCall, name: str) -> Partition:
     queue, number = call.partition
     for partition in call.machine.partitions_of(queue):
         if partition.number == number:
-            if partition.line.log_start is None:
+            if not partition.line.is_log:
                 raise InvalidArgument(f"only a log can be trimmed, and {name!r} lacks retain='log'")
             return partition
     raise call.machine.unavailable(queue, number) or Busy(f"{name!r} is not ready; retry")

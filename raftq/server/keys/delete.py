@@ -54,7 +54,7 @@ class DeleteKeyOperation:
         before = min(fields["before"], partition.next_offset)
         start = fields.get("start")
         if start is None:  # Rule 1.
-            return {"before": before, "removed": 0, "next": min(partition.line.released, before)}
+            return {"before": before, "removed": 0, "next": partition.line.truncated_end(before)}
         try:
             plan = self.planner.begin(call.group, partition, is_request=True)
             return await self._delete_page(call, plan, fields, range(start, before))

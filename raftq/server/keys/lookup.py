@@ -72,17 +72,7 @@ class KeyLookup:
 
     def retained_among(self, offsets: Sequence[int]) -> Sequence[int]:
         """Return those of the ascending offsets that are retained."""
-        partition = self.partition
-        if not offsets:
-            return offsets
-        start = offsets[0]
-        stop = offsets[-1] + 1
-        is_all_in_log = start >= max(partition.line.keep_from, partition.line.earliest)
-        if (
-            is_all_in_log
-            and not partition.line.lost
-            and not partition.line.removed.overlaps(start, stop)
-        ):
+        if not offsets or self.partition.line.retains_all(offsets[0], offsets[-1] + 1):
             return offsets
         return list(filter(self.retention_test(), offsets))
 
@@ -107,7 +97,7 @@ class KeyLookup:
         offset = max(offset, partition.line.earliest)
         if offset < partition.line.keep_from:
             offset = partition.first_needed(offset)
-        return partition.line.lost.first_missing(partition.line.removed.first_missing(offset))
+        return partition.line.skip_bodiless(offset)
 
     def hidden_among(self, offsets: Sequence[int]) -> set[int]:
         """Return those of the ascending, retained offsets that `read_key` leaves out: duplicates and skipped ones."""
@@ -215,7 +205,7 @@ class KeyLookup:
         """Return the offset after the last one in a gap that another replica could serve, or 0."""
         partition = self.partition
         ranges = [(start, stop)]
-        for unserved in partition.line.removed, partition.line.lost, self.skipped:
+        for unserved in *partition.line.bodiless, self.skipped:
             ranges = [part for low, high in ranges for part in unserved.missing(low, high)]
         for low, high in ranges:
             if not partition.is_gone(low, high):  # Rule 2.

@@ -30,7 +30,7 @@ from raftq.server.keys.forgetting import find_forgettable
 from raftq.server.keys.proposing import Planner
 from raftq.server.keys.superseded import WindowSearch
 from raftq.server.routing.calls import Calls
-from raftq.server.stats.logs import removed_messages, unexamined
+from raftq.server.stats.logs import unexamined
 from raftq.storage.group_log import Condition
 from raftq.wire.errors import WIRE_ERRORS
 
@@ -81,7 +81,7 @@ def _losses(partition: Partition) -> _Losses | None:
     return _Losses(
         arrival=partition.arrival,
         earliest=partition.line.earliest,
-        removed=removed_messages(partition),
+        removed=partition.line.removed_messages,
         lost=partition.line.lost.count(),
     )
 

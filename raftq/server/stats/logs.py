@@ -11,21 +11,12 @@ from raftq.wire.cursors import cursor_lag, is_marker
 
 
 def log_status(partition: Partition, queue: str) -> ops.LogStatus:
-    first, end = partition.line.earliest, partition.next_offset
-    stored_bytes = partition.sizes.between(first, end) if first < end else 0
     lowest_cursor = min(_reader_cursors(partition, queue).values(), default=None)
     return {
-        "retained_bytes": stored_bytes - partition.line.removed_bytes,
+        "retained_bytes": partition.line.bytes_from(partition.line.earliest),
         "cursor_lag": None if lowest_cursor is None else _lag(partition, lowest_cursor),
         "default_is_unused": _default_is_unused(partition),
     }
-
-
-def removed_messages(partition: Partition) -> int:
-    """The number of offsets from the earliest on whose messages `keep_last` or `delete_key` has removed."""
-    return partition.line.removed.count() - partition.line.removed.count_below(
-        partition.line.earliest
-    )
 
 
 def unexamined(partition: Partition) -> int:
@@ -52,10 +43,7 @@ def _reader_cursors(partition: Partition, queue: str) -> dict[str, int]:
 def _lag(partition: Partition, offset: int) -> int:
     """The number of messages that a reader gets from `offset` on, which excludes the removed ones."""
     offsets = cursor_lag(offset, first=partition.line.earliest, end=partition.next_offset)
-    removed = partition.line.removed
-    if not (offsets and removed):
-        return offsets
-    return offsets - removed.count() + removed.count_below(partition.next_offset - offsets)
+    return offsets - partition.line.count_removed_from(partition.next_offset - offsets)
 
 
 def needing(partition: Partition, queue: str, before: int, expected: Iterable[str]) -> list[str]:

@@ -38,7 +38,7 @@ def stored_bytes(partition: PartitionState) -> int:
     """About what a move copies. Settled messages that are still retained count at the average size."""
     sizes, end = partition.sizes, partition.next_offset
     count = end % GENERATION_OFFSETS or 1
-    settled = min(partition.line.needed_from - partition.line.released, count)
+    settled = min(partition.line.truncatable, count)
     needed = (
         sizes.between(partition.line.needed_from, end) if partition.line.needed_from < end else 0
     )

@@ -16,7 +16,7 @@ from raftq.server.stats.failures import failures_of
 from raftq.server.stats.hosted import hosted
 from raftq.server.stats.lease_clients import LeaseActivity, busy_clients
 from raftq.server.stats.limits import holding_limit
-from raftq.server.stats.logs import log_status, removed_messages, unexamined
+from raftq.server.stats.logs import log_status, unexamined
 from raftq.server.stats.rates import RateCounters
 
 _FAILURES_COST_MAX: Final = 100
@@ -143,7 +143,7 @@ def sample_queue(
             log = log_status(partition, queue_name)
             total.log_partitions += 1
             total.retained_messages += partition.next_offset - partition.line.earliest
-            total.retained_messages -= removed_messages(partition)
+            total.retained_messages -= partition.line.removed_messages
             total.retained_bytes += log["retained_bytes"]
             total.cursor_lag += log["cursor_lag"] or 0
             is_unused = log["default_is_unused"]

@@ -48,6 +48,7 @@ from raftq.queue.replies import Delivery, DropWaits, Published, Range, Settled, 
 from raftq.queue.state.transit import FENCED, OPEN, VERIFIED
 from raftq.sim.checks.homes import Homes
 from raftq.sim.checks.lateness import Lateness
+from raftq.sim.checks.offset_lines import check_line
 from raftq.sim.checks.partition_model import (
     NEVER,
     DeliveryState,
@@ -576,6 +577,8 @@ class QueueModel:
         self._moved.clear()
         deadline = machine.next_deadline()
         for where, partition in self.partitions.items():
+            if (state := machine.partition_state(*where)) is not None:
+                check_line(state)
             partition.note_next_timer(deadline)
             self._homes.limits[where].after_entry(machine, meta.log_time, next_timer=deadline)
             if partition.config.max_messages:
