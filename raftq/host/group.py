@@ -609,7 +609,9 @@ class Group:
         self._set_deadline(now)
 
     def _set_deadline(self, now: Micros) -> None:
-        self.maintenance.at_latest(self.maintenance.repair.allowance.deadline)
+        retry_at = self.maintenance.repair.allowance.deadline
+        if retry_at != NEVER:  # The catch-up budget has refused the core.
+            self.maintenance.at_latest(retry_at)
         deadline = min(self.raft.next_deadline(), self.log.deadline, self.maintenance.deadline)
         if self.leading:
             deadline = min(deadline, self.leadership.ticks.deadline, self.proposals.deadline(now))
@@ -676,7 +678,8 @@ class Group:
                 self.outbox.send_after(ready.after_seq, ready.send_after)
             if ready.apply:
                 self._apply(ready.apply)
-            self.leadership.reads.serve(ready.reads, self.applied_index, self._position)
+            if ready.reads or self.leadership.reads.waiting:
+                self.leadership.reads.serve(ready.reads, self.applied_index, self._position)
             if ready.snapshot_send or ready.snapshot_receive:
                 self.maintenance.transfers.serve(ready, self.raft.now)
                 self.maintenance.at_latest(self.maintenance.transfers.deadline)

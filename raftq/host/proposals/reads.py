@@ -16,14 +16,14 @@ class Reads:
 
     def __init__(self) -> None:
         self._unconfirmed: list[Done] = []
-        self._waiting: list[tuple[Index, Done]] = []
+        self.waiting: list[tuple[Index, Done]] = []
 
     def add(self, done: Done) -> None:
         self._unconfirmed.append(done)
 
     def wait_for(self, index: Index, done: Done) -> None:
         """Add a read that is confirmed, and needs an entry that is not applied yet."""
-        self._waiting.append((index, done))
+        self.waiting.append((index, done))
 
     def serve(
         self,
@@ -34,19 +34,19 @@ class Reads:
         """Add the reads that the core has `confirmed`, and complete those whose index is applied."""
         for done, index in confirmed:
             self._unconfirmed.remove(done)
-            self._waiting.append((index, done))
-        if not self._waiting:
+            self.waiting.append((index, done))
+        if not self.waiting:
             return
-        waiting, self._waiting = self._waiting, []
+        waiting, self.waiting = self.waiting, []
         for index, done in waiting:
             if index <= applied:
                 respond(done, None, position(applied))
             else:
-                self._waiting.append((index, done))
+                self.waiting.append((index, done))
 
     def fail(self, refusal: Callable[[], RaftqError]) -> None:
         """Fail all reads, because this replica no longer leads."""
         asked, self._unconfirmed = self._unconfirmed, []
-        waiting, self._waiting = self._waiting, []
+        waiting, self.waiting = self.waiting, []
         for done in [*asked, *[done for _, done in waiting]]:
             respond(done, refusal(), None)
