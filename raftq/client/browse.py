@@ -21,7 +21,7 @@ from raftq.client.reading.absent import NO_OFFSETS, Absent
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, RaftqError
-from raftq.ids import Offset, Partition
+from raftq.ids import Micros, Offset, Partition
 from raftq.limits import MIB
 from raftq.wire import operations as ops
 from raftq.wire.reading import StoredBatch
@@ -143,7 +143,7 @@ class Browser:
                     yield Position(partition, offset), None
                     ranges, offset = await self._ranges(info, partition, offset)
                     wanted = [each for each in ranges if _is_among(each, states)]
-                    async with aclosing(self._read(info, Partition(partition), wanted)) as steps:
+                    async with aclosing(self._peek(info, Partition(partition), wanted)) as steps:
                         async for step in steps:
                             yield step
             except RaftqError as error:
@@ -187,6 +187,58 @@ class Browser:
         reply = await self._router.call(request, self._seconds, group=group)
         return details_in(reply), reply["stop"], reply["more"]
 
+    async def _peek(
+        self, info: QueueInfo, partition: Partition, ranges: list[Detail]
+    ) -> AsyncGenerator[tuple[Position, Peeked | None]]:
+        """The messages of these ranges, by offset.
+
+        A dead letter outlasts a log's retention and the removal of its key, but a read leaves it out.
+        Without a request of its own, a search would miss a letter that can still be redriven.
+        """
+        dead = deque(each for each in ranges if each.state == "dead")
+        async with aclosing(self._read(info, partition, ranges)) as steps:
+            async for position, peeked in steps:
+                for missed in take_below(dead, position.offset):
+                    async for step in self._letters(info, partition, missed):
+                        yield step
+                if peeked is not None:
+                    take_below(dead, position.offset + 1)
+                yield position, peeked
+        for missed in dead:
+            async for step in self._letters(info, partition, missed):
+                yield step
+
+    async def _letters(
+        self, info: QueueInfo, partition: Partition, dead: Detail
+    ) -> AsyncGenerator[tuple[Position, Peeked | None]]:
+        """Those of a range's messages that are still dead letters, and can be decoded."""
+        start = dead.start
+        while start < dead.stop:
+            yield Position(partition, start), None
+            request = ops.DEAD_LETTERS(
+                name=self._queue,
+                subscription=self._subscription,
+                partition=partition,
+                after_offset=start - 1 if start else None,
+                limit=min(dead.stop - start, _SLICE_MESSAGES),
+            )
+            reply = await self._router.call(request.without_nulls(), self._seconds)
+            letters = [each for each in reply["letters"] if each["offset"] < dead.stop]
+            if not letters:
+                return
+            for letter in letters:
+                offset = letter["offset"]
+                base_offset = Offset(offset - letter["position"])
+                stored = StoredBatch(
+                    partition, base_offset, Micros(letter["died_at"]), letter["batch"]
+                )
+                part = dead._replace(start=offset, stop=offset + 1)
+                [(_, messages)] = unpack(self._client, info, stored, [part])
+                for message in messages or ():
+                    yield Position(partition, offset), self._peeked(message, part)
+                self._bytes += len(stored.data)
+                start = offset + 1
+
     async def _read(
         self, info: QueueInfo, partition: Partition, ranges: Iterable[Detail]
     ) -> AsyncGenerator[tuple[Position, Peeked | None]]:
@@ -220,17 +272,14 @@ class Browser:
                 self._page.unreadable += part.stop - part.start
                 continue
             for message in messages:
-                problem = self._decrypt(message)
-                until = part.until_us / SECOND_US
-                yield Peeked(
-                    message,
-                    part.state,
-                    part.delivery_count,
-                    until,
-                    problem,
-                    _is_retry(part),
-                    part.error,
-                )
+                yield self._peeked(message, part)
+
+    def _peeked(self, message: BaseMessage, part: Detail) -> Peeked:
+        problem = self._decrypt(message)
+        until = part.until_us / SECOND_US
+        return Peeked(
+            message, part.state, part.delivery_count, until, problem, _is_retry(part), part.error
+        )
 
     def _decrypt(self, message: BaseMessage) -> str:
         if self._open is not None:

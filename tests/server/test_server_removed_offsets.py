@@ -280,6 +280,31 @@ def test_the_dashboard_shows_no_removed_message(world):
     world.play(scenario)
 
 
+@pytest.mark.parametrize("limit", [1, 3, 100])
+def test_the_dashboard_finds_dead_letters_that_a_read_leaves_out(world, limit):
+    async def anything(_peeked):
+        return True
+
+    async def scenario(client):
+        await client.create_queue("log", **LOG)
+        await fill(client, *SIZES)
+        messages = await client.receive("log", max_messages=100, wait=1)
+        dead = [each for each in messages if each.offset not in (2, 9, 16)]
+        await client.nack(dead, reject=True)
+        await world.remove(GONE)
+        await client.trim("log", before=5, force=True)
+        found, start = [], Position(0, 0)
+        while start is not None:
+            page = await Browser(client, "log", "default").search(
+                start, last_partition=0, states=["dead"], matches=anything, limit=limit
+            )
+            found += [(each.message.offset, each.message.body) for each in page.found]
+            start = page.next
+        assert found == [(each.offset, each.body) for each in dead]
+
+    world.play(scenario)
+
+
 def test_lags_are_left_out_of_a_response_that_they_would_make_too_large(world, monkeypatch):
     monkeypatch.setattr("raftq.server.admin.group_operations.MAX_ITEMS", 20)
 
