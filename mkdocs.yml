@@ -48,21 +48,28 @@ nav:
       - Run tasks with an embedded node: guide/tasks/embedded.md
   - Use queues:
       - Send and receive: guide/queues.md
+      - Send to several services: guide/topics.md
       - A message's life: guide/message-life.md
       - Run workers: guide/workers.md
       - Run handlers in processes: guide/workers/processes.md
       - Add hooks to a worker: guide/workers/hooks.md
       - Stop, restart and monitor workers: guide/workers/deploying.md
       - Retries and dead letters: guide/retries.md
-      - Order, priorities, duplicates and size: guide/delivery.md
+      - Keep order per key: guide/delivery.md
+      - Prioritize messages: guide/priorities.md
+      - Deduplicate messages: guide/deduplication.md
+      - Limit a queue's size: guide/size-limits.md
       - Schedule messages: guide/scheduled.md
       - Recurring jobs: guide/recurring.md
       - Fair queues and delivery limits: guide/fair-queues.md
       - Process messages exactly once: guide/exactly-once.md
       - Use raftq as a log: guide/log.md
+      - Keep the newest values of each key: guide/compaction.md
       - Append with a condition: guide/appends.md
       - Connect, fork and close: guide/clients.md
+      - Trace messages: guide/tracing.md
       - Users and permissions: guide/security.md
+      - Secure a running cluster: guide/secure-running.md
       - Encrypt messages: guide/encryption.md
       - Erase a customer's data: guide/erasure.md
   - Integrate:
@@ -75,6 +82,7 @@ nav:
       - Set Celery's poison tasks aside: guide/celery/dead-letters.md
       - Limit rates across Celery workers: guide/celery/limits.md
       - Use Amazon SQS clients: guide/sqs.md
+      - Use an AWS SDK: guide/sqs-sdks.md
       - Use the eventsourcing library: guide/eventsourcing.md
       - Process queues with Spark: guide/spark.md
   - Operate:

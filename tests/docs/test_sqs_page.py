@@ -1,4 +1,4 @@
-"""The programs in docs/guide/sqs.md work with the real SDKs and only the variables that it exports.
+"""The programs in the SQS guide work with the real SDKs and only the variables that it exports.
 
 Each is installed as the page says, into a temporary directory and its toolchain's usual cache.
 """
@@ -17,7 +17,9 @@ from raftq.embedded import Cluster
 from raftq.gateway.server import serving
 from raftq.gateway.settings import Settings
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs/guide/sqs.md").read_text(encoding="utf-8")
+GUIDE = Path(__file__).resolve().parents[2] / "docs/guide"
+PAGE = (GUIDE / "sqs.md").read_text(encoding="utf-8")
+PROGRAMS = (GUIDE / "sqs-sdks.md").read_text(encoding="utf-8")
 POM = """<project>
   <modelVersion>4.0.0</modelVersion>
   <groupId>example</groupId><artifactId>orders</artifactId><version>1</version>
@@ -31,7 +33,7 @@ COPY_JARS = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-depende
 
 def save_example(language, path):
     """Write the program under this heading to `path`, and return what installs its SDK."""
-    section = PAGE.partition(f"\n### {language}\n")[2]
+    section = PROGRAMS.partition(f"\n### {language}\n")[2]
     text, _, rest = section.partition(f"```{language.lower()}\n")
     path.write_text(rest.partition("```")[0], encoding="utf-8")
     return re.findall(r"`(.+?)`", text)[0]

@@ -16,7 +16,7 @@ from raftq.cli.main import app
 from raftq.client.transport.url import parse_url
 from raftq.embedded import Cluster, Node
 
-RUNBOOK = Path(__file__).parents[2] / "docs/guide/security.md"
+RUNBOOK = Path(__file__).parents[2] / "docs/guide/secure-running.md"
 PASSWORD = "p@ss:w/örd, 1"
 ADMIN = {"RAFTQ_USER": "admin", "RAFTQ_PASSWORD": PASSWORD}
 
