@@ -7,10 +7,11 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from raftq.compat import MovedModules
 from raftq.version import VERSION as __version__  # noqa: N811 - the name that Python gives it.
 
 if TYPE_CHECKING:
+    from importlib.machinery import ModuleSpec
+
     from raftq.client.administration.stats import QueueStats, SubscriptionStats
     from raftq.client.administration.users import AccessKey, Quota, SigningKey, Token
     from raftq.client.api import QueueClient, QueueConsumer, QueueProducer
@@ -232,7 +233,19 @@ _MODULES = {
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}
 
-sys.meta_path.append(MovedModules())
+
+class _ReleasedPaths:
+    """The last finder that Python asks. It looks up a path that has no file in `raftq.compat`."""
+
+    def find_spec(self, name: str, _path: object, _target: object = None) -> "ModuleSpec | None":
+        if not name.startswith("raftq."):
+            return None
+        from raftq.compat import find_moved  # noqa: PLC0415 - few programs need it.
+
+        return find_moved(name)
+
+
+sys.meta_path.append(_ReleasedPaths())
 
 if not TYPE_CHECKING:  # A type checker that saw this would accept any misspelt name.
 

@@ -6,9 +6,10 @@ same module object as the new one, and only when it is imported.
 
 import sys
 from importlib import import_module
+from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any, Final, cast
+from typing import Final
 
 MOVED: Final = {
     "raftq.bench.processes": "raftq.launcher.processes",
@@ -82,18 +83,12 @@ _EMPTIED_PACKAGE: Final = "raftq.spark.archives"
 """It imports as an empty package. As an alias, it would make Python load its modules a second time."""
 
 
-class MovedModules:
-    """The finder and loader of these paths. It has no base class, because `importlib.abc` is slow to import."""
-
-    def find_spec(
-        self, fullname: str, _path: object = None, _target: object = None
-    ) -> ModuleSpec | None:
-        if fullname == _EMPTIED_PACKAGE:
-            return ModuleSpec(fullname, None, is_package=True)
-        return ModuleSpec(fullname, cast("Any", self)) if fullname in MOVED else None
-
-    def create_module(self, _spec: ModuleSpec) -> None:
-        """Let Python make a placeholder, which `exec_module` replaces."""
-
+class _AliasLoader(Loader):
     def exec_module(self, module: ModuleType) -> None:
         sys.modules[module.__name__] = import_module(MOVED[module.__name__])
+
+
+def find_moved(name: str) -> ModuleSpec | None:
+    if name == _EMPTIED_PACKAGE:
+        return ModuleSpec(name, None, is_package=True)
+    return ModuleSpec(name, _AliasLoader()) if name in MOVED else None

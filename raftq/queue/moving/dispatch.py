@@ -42,6 +42,8 @@ _ON_ONE_PARTITION: Final = (
 )  # fmt: skip
 SETTLES: Final = (Ack, Extend, Nack, Start)
 """These name any number of partitions, so one in transit must not fail the whole command."""
+_KEY: Final = slice(2)
+"""The queue and partition, with which the items of all `SETTLES` begin."""
 
 
 def _load(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
@@ -115,10 +117,10 @@ def settle_here(
     state: State, meta: Meta, command: Any, handler: Callable[[State, Meta, Any], Result[Any]]
 ) -> Result[Settled | PartlySettled]:
     """Apply one of the `SETTLES` to the partitions that are not in transit, and name the others."""
-    away = tuple(dict.fromkeys(item[:2] for item in command.items if item[:2] in state.transits))
+    away = {item[_KEY]: None for item in command.items if item[_KEY] in state.transits}
     if not away:
         return handler(state, meta, command)
-    items = [item for item in command.items if item[:2] not in state.transits]
+    items = [item for item in command.items if item[_KEY] not in away]
     settled, effects = handler(state, meta, command._replace(items=items))
     assert isinstance(settled, Settled), "a settle is never refused"
-    return Applied(PartlySettled(settled.stale, away), effects)
+    return Applied(PartlySettled(settled.stale, tuple(away)), effects)
