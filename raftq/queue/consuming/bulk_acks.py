@@ -10,25 +10,14 @@ from operator import le
 
 from raftq.queue.commands.core import Item
 from raftq.queue.commands.item_columns import BULK_ITEMS, ItemColumns, by_delivery
-from raftq.queue.consuming.held import (
-    SCANNED_PER_ITEM,
-    end_delivery,
-    find_for_update,
-    prepare_many,
-)
+from raftq.queue.consuming.held import SCANNED_PER_ITEM, end_delivery, find_for_update, prepare_many
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.state.deliveries import InFlight
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.scattered import ScatteredFlight
 from raftq.queue.state.subscription import Subscription
-from raftq.queue.structures.spans import (
-    BOUNDS,
-    START,
-    Span,
-    SpanFields,
-    as_spans,
-)
+from raftq.queue.structures.spans import BOUNDS, START, Span, SpanFields, as_spans
 
 _Bounds = tuple[int, int]
 """A start and a stop."""

@@ -141,6 +141,7 @@ def _pick(
         if is_fragmented:
             # They came from single spans, which `held` may show merged.
             state.apply_cost += (wanted - messages) // 2
+        # The first delivery touches `shared` for all, and advances the rotation (rule 4).
         if first:
             state.touch(state.shared)
             if len(state.queues[taker.queue]) > 1:

@@ -74,9 +74,9 @@ def _later_lease(state: State, item: Item) -> Held | None:
     if partition is None or not partition.config.is_sqs or partition.config.ordering == BY_KEY:
         return None
     subscription = partition.subscriptions.get(item.subscription)
-    for _, current in (
-        subscription.in_flight.leases_in(item.start, item.stop) if subscription else ()
-    ):
+    if subscription is None:
+        return None
+    for _, current in subscription.in_flight.leases_in(item.start, item.stop):
         held = find_held(state, item._replace(delivery=current))
         if held is not None and _was_in(held.flight.held[0], item.delivery):
             return held
@@ -126,7 +126,7 @@ def _change_waiting(
     start = change.offset
     stop = change.offset + 1
     if partition.timers.scheduled.waiting.overlaps(start, stop):
-        return EXPIRED
+        return EXPIRED  # It was never delivered, so no handle is its own.
     if change.action > 0 and not may_lease_again(subscription, start):
         return EXPIRED
     state.touch(partition)
@@ -136,6 +136,7 @@ def _change_waiting(
     (span,) = waiting
     is_its_message = _was_in(span, change.delivery)
     if not (is_its_message and change.action):
+        # Put it back: the handle is another message's, or asks only that it be visible.
         subscription.ready_queue.revive(span)
         return OK if is_its_message else EXPIRED
     if change.action == ACK:

@@ -23,10 +23,7 @@ from raftq.endings import DELIVERY_LIMIT, REJECTED, RETENTION, TTL_EXPIRED
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.machine import Meta
 from raftq.queue.config import DISCARD
-from raftq.queue.consuming.held import (
-    Held,
-    end_delivery,
-)
+from raftq.queue.consuming.held import Held, end_delivery
 from raftq.queue.effects import DeadLettered, Effect
 from raftq.queue.journal import GIVEN_BACK
 from raftq.queue.state.dead_letters import DeadSpan
@@ -41,7 +38,7 @@ RELEASED = "released"
 """The stored outcome of a delivery that was requeued without a nack or a timeout, as after a disconnect."""
 
 
-class Ending(NamedTuple):
+class AttemptEnd(NamedTuple):
     """How a delivery attempt ended, if not with an ack."""
 
     outcome: str
@@ -56,7 +53,7 @@ class Ending(NamedTuple):
     """The earliest log time of the next delivery; 0 is at once."""
 
 
-NOT_FAILED: Final = Ending(RELEASED, "", counts=False)
+NOT_FAILED: Final = AttemptEnd(RELEASED, "", counts=False)
 """For messages that come back through no fault of their own, as when their consumer closes."""
 
 DELIVERY_WORK: Final = 5
@@ -68,23 +65,25 @@ _ATTEMPT: Final = Struct("<IIQI")
 
 def time_out(state: State, meta: Meta, held: Held) -> list[Effect]:
     """Requeue the spans of a delivery whose deadline has passed."""
-    failure = Ending(EXPIRED, "", counts=True)
+    failure = AttemptEnd(EXPIRED, "", counts=True)
     if held.flight.started is not None:
         return interrupt(state, meta, held, failure)
     return requeue_rest(state, meta, held, failure)
 
 
-def interrupt(state: State, meta: Meta, held: Held, failure: Ending) -> list[Effect]:
+def interrupt(state: State, meta: Meta, held: Held, failure: AttemptEnd) -> list[Effect]:
     """End a prefetched delivery: started messages get `failure`, and the others become suspects."""
     flight = held.flight
     started = [span for part in flight.started or () for span in cut(flight.held, *part)]
     effects = requeue(state, meta, held, started, failure) if started else []
     if flight.held:
-        effects += requeue_rest(state, meta, held, Ending(INTERRUPTED, "", counts=False))
+        effects += requeue_rest(state, meta, held, AttemptEnd(INTERRUPTED, "", counts=False))
     return effects
 
 
-def requeue_rest(state: State, meta: Meta, held: Held, ending: Ending = NOT_FAILED) -> list[Effect]:
+def requeue_rest(
+    state: State, meta: Meta, held: Held, ending: AttemptEnd = NOT_FAILED
+) -> list[Effect]:
     """`requeue` all spans that the delivery still holds, except the stored ones."""
     spans = held.flight.held
     held.flight.held = []
@@ -92,7 +91,7 @@ def requeue_rest(state: State, meta: Meta, held: Held, ending: Ending = NOT_FAIL
 
 
 def requeue(
-    state: State, meta: Meta, held: Held, taken: list[Span], ending: Ending
+    state: State, meta: Meta, held: Held, taken: list[Span], ending: AttemptEnd
 ) -> list[Effect]:
     """Requeue, delay or dead-letter spans cut from a delivery. The caller has touched the partition."""
     partition = held.partition
@@ -103,6 +102,7 @@ def requeue(
         held.delivery, flight.session, flight.since, now, ending.outcome, ending.error
     )
     is_sqs = partition.config.is_sqs
+    # 0 is no limit here: for an SQS lease, the next receive applies it (rule 2).
     limit = 0 if is_sqs and not flight.session else partition.delivery_limit
     dead: list[Span] = []
     dead_lettered: list[DeadLettered] = []
@@ -110,6 +110,7 @@ def requeue(
     # With per-key ordering, finishing a message may unblock others.
     wakes_receivers = bool(partition.freed)
     needs_timer = False
+
     for start, stop, delivery_count, failures, history in taken:
         failures += ending.counts
         if is_sqs and len(history) >= HISTORY_ATTEMPTS:
@@ -138,8 +139,10 @@ def requeue(
             else:
                 subscription.ready_queue.requeue(piece)
                 wakes_receivers = True
+
     if needs_timer:
         state.watch_delayed(partition, subscription)
+    # A nack requeues in two calls, and the first may have removed the delivery already.
     if not (flight.held or flight.stored) and held.delivery in subscription.in_flight:
         end_delivery(state, held)
     for span in dead:
@@ -149,7 +152,7 @@ def requeue(
     return [*(subscription.available if wakes_receivers else ()), *dict.fromkeys(dead_lettered)]
 
 
-def _record_end(held: Held, span: Span, ending: Ending, due: int | None) -> None:
+def _record_end(held: Held, span: Span, ending: AttemptEnd, due: int | None) -> None:
     """Add the end of an attempt to the journal. `due` is None if no other attempt follows."""
     is_given_back = ending.outcome == NACKED and not ending.counts and not ending.error
     kind = GIVEN_BACK if is_given_back else ending.outcome
@@ -174,7 +177,7 @@ def _still_deliverable(
     now: int,
     dead_lettered: list[DeadLettered],
 ) -> list[Span]:
-    """Return the parts of a span that can be requeued; discard or dead-letter the rest."""
+    """Return the parts of a span that can be requeued; discard or dead-letter the rest (rule 3)."""
     start = span.start
     stop = span.stop
     if start < partition.line.floor:
@@ -210,7 +213,7 @@ def expire(
 def dead_letter(
     partition: Partition, subscription: Subscription, span: Span, reason: str, error: str, now: int
 ) -> DeadLettered:
-    """Turn a span into dead letters."""
+    """Turn a span into dead letters. The caller has taken it out of its delivery or ready queue."""
     start, stop, delivery_count, _, history = span
     if not error:
         # An expiry has no error text, so keep the last one that a consumer reported.

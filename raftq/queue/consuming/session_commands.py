@@ -22,7 +22,7 @@ from raftq.queue.consuming.held import Held
 from raftq.queue.consuming.requeueing import (
     DELIVERY_WORK,
     RELEASED,
-    Ending,
+    AttemptEnd,
     interrupt,
     requeue,
     requeue_rest,
@@ -160,7 +160,7 @@ def _requeue_delivery(state: State, meta: Meta, session: Session, held: Held) ->
         return time_out(state, meta, held)
     effects: list[Effect] = []
     if not requeueing.goodbye:
-        failure = Ending(RELEASED, VANISHED, counts=True)
+        failure = AttemptEnd(RELEASED, VANISHED, counts=True)
         if flight.started is not None:
             return interrupt(state, meta, held, failure)
         if requeueing.blamed < held.delivery:

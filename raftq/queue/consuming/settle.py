@@ -13,14 +13,7 @@ from bisect import insort
 
 from raftq.endings import REJECTED
 from raftq.machine import Applied, Meta
-from raftq.queue.commands.core import (
-    DELIVERY_OF,
-    Ack,
-    DeliveryKey,
-    Extend,
-    Nack,
-    Start,
-)
+from raftq.queue.commands.core import DELIVERY_OF, Ack, DeliveryKey, Extend, Nack, Start
 from raftq.queue.commands.item_columns import BULK_ITEMS
 from raftq.queue.consuming.bulk_acks import ack_in_bulk
 from raftq.queue.consuming.held import (
@@ -32,17 +25,13 @@ from raftq.queue.consuming.held import (
     set_timeout,
     stale_parts,
 )
-from raftq.queue.consuming.requeueing import NACKED, NOT_FAILED, Ending, requeue
+from raftq.queue.consuming.requeueing import NACKED, NOT_FAILED, AttemptEnd, requeue
 from raftq.queue.effects import Effect, Result
 from raftq.queue.replies import Settled
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
-from raftq.queue.structures.spans import (
-    START,
-    Span,
-    cut,
-)
+from raftq.queue.structures.spans import START, Span, cut
 
 
 def ack(state: State, _: Meta, command: Ack) -> Result[Settled]:
@@ -87,7 +76,7 @@ def nack(state: State, meta: Meta, command: Nack) -> Result[Settled]:
     effects: list[Effect] = []
     due = meta.log_time + command.delay if command.delay else 0
     outcome = REJECTED if command.reject else NACKED
-    ending = Ending(outcome, command.reason, command.counts, command.reject, due)
+    ending = AttemptEnd(outcome, command.reason, command.counts, command.reject, due)
     # What rule 2 has requeued so far. A later item that names it came in time, so it is not stale.
     successors_of: dict[DeliveryKey, list[Span]] = {}
     for item, held in each_held(state, command.items):
