@@ -33,7 +33,7 @@ _STOP: Final = itemgetter(1)
 
 @dataclass(frozen=True, slots=True)
 class OffsetSet:
-    """An immutable set of offsets."""
+    """A set of offsets."""
 
     ranges: Sequence[tuple[int, int]] = ()
     """Half-open (start, stop) pairs that ascend and do not touch."""
@@ -63,11 +63,16 @@ class OffsetSet:
 
     def overlapping(self, offsets: range) -> "OffsetSet":
         """Return the whole ranges that have any of `offsets`."""
-        if not offsets:
+        if not offsets or not self.ranges:
             return NO_OFFSETS
         ended = bisect_right(self.ranges, offsets.start, key=_STOP)
         begun = bisect_left(self.ranges, offsets.stop, key=_START)
         return OffsetSet(self.ranges[ended:begun])
+
+    def covered(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        """Yield the ranges, cut to the offsets from `start` to just before `stop`."""
+        for low, high in self.overlapping(range(start, stop)).ranges:
+            yield max(low, start), min(high, stop)
 
     def end_before(self, end: int) -> int:
         """Return `end`, or the start of the range that holds the offset just before it."""

@@ -24,22 +24,25 @@ Rules:
    missing must fetch the needed offsets of a folded partition, or a wrong guess would lose a live message.
 """
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum, auto
 
+from raftq.client.reading.absent import OffsetSet
 from raftq.wire import operations as ops
 
 
-class ListedOffsets:
-    """The offsets in one list of ranges, collected over several pages.
+class ListedOffsets(OffsetSet):
+    """The offsets in one list of ranges, collected over several pages. These ranges may touch."""
 
-    The ranges are half-open. They ascend and do not overlap, so they can be searched by bisection.
-    """
+    ranges: list[tuple[int, int]]
 
     def __init__(self) -> None:
-        self.starts: list[int] = []
-        self.stops: list[int] = []
+        super().__init__([])
+
+    @property
+    def end(self) -> int:
+        _, stop = self.ranges[-1] if self.ranges else (0, 0)
+        return stop
 
     def add_page(self, listed: Sequence[Sequence[int]], end: int) -> int:
         """Add a page's ranges as far as `end`, and return the offset up to which the list is now known.
@@ -48,38 +51,20 @@ class ListedOffsets:
         whether the node has cut the list short, so only an empty list proves that no range follows.
         """
         for start, stop in listed:
-            new_start = max(start, self.stops[-1]) if self.stops else start
+            new_start = max(start, self.end)
             new_stop = min(stop, end)
             if new_start < new_stop:
-                self.starts.append(new_start)
-                self.stops.append(new_stop)
+                self.ranges.append((new_start, new_stop))
         listed_until = max((stop for _, stop in listed), default=end)
         return min(listed_until, end)
-
-    def __contains__(self, offset: int) -> bool:
-        return self.first_outside(offset) > offset
-
-    def first_outside(self, offset: int) -> int:
-        """Return the end of the range that holds `offset`, or `offset` if none does."""
-        begun = bisect_right(self.starts, offset)
-        return max(offset, self.stops[begun - 1]) if begun else offset
-
-    def next_start(self, offset: int, limit: int) -> int:
-        """Return the start of the first range that begins after `offset`, or `limit` if that is lower."""
-        following = bisect_right(self.starts, offset)
-        return min(limit, self.starts[following]) if following < len(self.starts) else limit
 
     def within(self, start: int, stop: int) -> set[int]:
         """Return the listed offsets from `start` to just before `stop`."""
         offsets: set[int] = set()
-        for index in range(bisect_right(self.stops, start), bisect_left(self.starts, stop)):
-            offsets.update(range(max(self.starts[index], start), min(self.stops[index], stop)))
+        if self.ranges:  # Most lists are empty, and a reader asks for each batch.
+            for part in self.covered(start, stop):
+                offsets.update(range(*part))
         return offsets
-
-    def ranges(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
-        """Yield the (start, stop) pairs, cut to the offsets from `start` to just before `stop`."""
-        for index in range(bisect_right(self.stops, start), bisect_left(self.starts, stop)):
-            yield max(self.starts[index], start), min(self.stops[index], stop)
 
 
 class Unexplained(Enum):

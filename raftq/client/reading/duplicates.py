@@ -71,7 +71,7 @@ class Duplicates:
         bounds = await self._reads.raw_read(self._partition, LATEST)
         absent = NOTHING_ABSENT
         if bounds.removed is not None:  # See rule 4.
-            recorded = range(start, max([stop, *records.folded.stops]))
+            recorded = range(start, max(stop, records.folded.end))
             absent = await self._reads.removed(self._partition, recorded)
             # Offsets that retention has taken during that request are no longer listed as removed.
             bounds = await self._reads.raw_read(self._partition, LATEST)
@@ -85,7 +85,7 @@ class Duplicates:
     def candidates(self, start: int, stop: int) -> set[int]:
         """Return the offsets that may be duplicates, so that only their headers need reading for `among`."""
         records = self._records
-        if not (records.repeated.starts or records.unexplained.starts):  # Neither has any range.
+        if not (records.repeated.ranges or records.unexplained.ranges):
             return set()
         return records.duplicates_within(start, stop)
 
@@ -93,7 +93,7 @@ class Duplicates:
         """Return the duplicates from `start` to just before `stop`, in the batch with this header."""
         records = self._records
         duplicates = records.repeated.within(start, stop)
-        if records.unexplained.starts:
+        if records.unexplained.ranges:
             has_timers = header.flags & (DUE | EXPIRE) or header.delay or header.ttl
             if not has_timers:  # See rule 2.
                 duplicates |= records.unexplained.within(start, stop)

@@ -251,7 +251,7 @@ class PartitionReader(Generic[AnyMessage]):
             # Retention or folding may have removed the records of fetched messages. Those messages
             # become a gap, because a duplicate among them would pass for a new message.
             records_from = await duplicates.learn(start, dedup_end)
-            retained_from = duplicates.folded.first_outside(max(retained_from, records_from))
+            retained_from = duplicates.folded.first_from(max(retained_from, records_from))
             if duplicates.absent:
                 # An early reply is older than the records, and may not list a removal that has ended one.
                 self._ahead = ReadAhead(self._reads, self.number)
@@ -311,7 +311,7 @@ class PartitionReader(Generic[AnyMessage]):
                 continue
             next_fetched = _base_offset(batches[0]) if batches else 0
             next_retained = max(self._next, self._retained_from, next_fetched)
-            next_readable = self._duplicates.folded.first_outside(next_retained)
+            next_readable = self._duplicates.folded.first_from(next_retained)
             if next_readable > self._next:
                 gap_start = self._next
                 gap_stop = removed.next_start(gap_start, next_readable)

@@ -381,8 +381,7 @@ async def _forgotten(
             continue
         between = range(position, part.start)
         removed = await client.removed(await client.queue_info(name), partition, between)
-        for start, stop in removed.overlapping(between).ranges:
-            holes.append(range(max(start, between.start), min(stop, between.stop)))
+        holes += [range(*each) for each in removed.covered(position, part.start)]
         holes += await _call(part.path, export_files.holes_in, part)
         position = part.stop
     return [(each.start, each.stop) for hole in holes for each in known.around(hole)]

@@ -67,11 +67,11 @@ def _stop_of(pair: tuple[int, int]) -> int:
 def _record_of(records: DuplicateRecords, truncated_below: int) -> DuplicateRecord:
     """Reduce the records of a whole partition. It has forgotten those below `truncated_below`."""
     end = records.pages[0]["end"]
-    repeated = list(records.repeated.ranges(0, end))
+    repeated = list(records.repeated.covered(0, end))
     complete = (max(truncated_below, records.recorded_from), end)
     # A needed message between folded ones is no duplicate. If it were left to a guess, the replay could
     # take an earlier duplicate for the first use of its id, and drop it.
-    known = [complete, *records.needed.ranges(0, end)]
+    known = [complete, *records.needed.covered(0, end)]
     return DuplicateRecord(known=list(union(known)), repeated=list(union(repeated)))
 
 

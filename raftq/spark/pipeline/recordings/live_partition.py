@@ -79,8 +79,8 @@ class LivePartition(NamedTuple):
 def _add_removed(ranges: list[tuple[int, int]], stretch: Stretch, *, but_not: OffsetSet) -> None:
     """Append the removed offsets of a stretch to ranges that ascend and do not touch."""
     added = [
-        (max(start, part.start), min(stop, part.stop))
+        removed
         for part in but_not.around(stretch.offsets)
-        for start, stop in stretch.removed.overlapping(part).ranges
+        for removed in stretch.removed.covered(part.start, part.stop)
     ]
     ranges[-1:] = united(ranges[-1:] + added).ranges
