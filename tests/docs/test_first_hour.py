@@ -1,4 +1,4 @@
-"""The README and the tutorial work as written, except that the cluster takes free ports."""
+"""The README, the tutorial and the openings of guides work as written, but on free ports."""
 
 import os
 import re
@@ -149,3 +149,59 @@ def test_the_tutorial_ends_with_an_audit_that_passes(terminals):
     follow_the_tutorial_up_to_the_audit(terminals)
     _install, audit = blocks(TUTORIAL, "sh")[-1].splitlines()
     assert "passed" in terminals.run(audit).lower()
+
+
+def test_the_first_worker(terminals, raftq_cluster):
+    terminals.environment["RAFTQ_URL"] = raftq_cluster.url
+    terminals.save(blocks("docs/guide/workers.md", "python")[:1], raftq_cluster.url)
+    script = blocks("docs/guide/workers.md", "sh")[0].strip()
+    assert "resizing cat.jpg" in terminals.run(f"{script} --burst")
+
+
+@pytest.mark.parametrize("page", ["deploying", "processes"])
+def test_a_worker_command(terminals, raftq_cluster, raftq_client, page):
+    terminals.environment["RAFTQ_URL"] = raftq_cluster.url
+    command = blocks(f"docs/guide/workers/{page}.md", "sh")[0].strip().replace(":9100", ":0")
+    handler, queue = re.search(r"tasks:(\w+) --queue (\w+)", command).groups()
+    module = blocks("docs/guide/workers.md", "python")[0].replace("resize", handler)
+    terminals.save([module], raftq_cluster.url)
+    raftq_client.create_queue(queue)
+    raftq_client.send(queue, b"cat.jpg")
+    assert "resizing cat.jpg" in terminals.run(f"{command} --burst")
+
+
+def test_the_first_test(terminals):
+    example = blocks("docs/guide/pytest.md", "python")[0]
+    (terminals.directory / "test_reminders.py").write_text(example)
+    assert "1 passed" in terminals.run("python -m pytest --basetemp=scratch test_reminders.py")
+
+
+def save_celery_application(terminals, url, settings=""):
+    application = blocks("docs/guide/celery.md", "python")[0]
+    application, replaced = re.subn(r'broker="[^"]+"', f'broker="{url}"', application)
+    assert replaced == 1
+    (terminals.directory / "tasks.py").write_text(application + settings)
+
+
+def test_the_first_celery_task(terminals, raftq_cluster):
+    save_celery_application(terminals, raftq_cluster.url)
+    terminals.start("worker", "celery -A tasks worker --pool solo --without-mingle")
+    assert terminals.run("python -c 'import tasks; print(tasks.add.delay(1, 2).get(60))'") == "3\n"
+
+
+def test_celery_limits(terminals, raftq_cluster, raftq_client):
+    settings = blocks("docs/guide/celery/limits.md", "python")[0]
+    save_celery_application(terminals, raftq_cluster.url, settings)
+    terminals.run("python tasks.py")
+    assert raftq_client.describe_queue("sync").options["max_in_flight_per_key"] == 2
+    [message] = raftq_client.receive("sync", wait=10)
+    assert message.key == b"customer-7"
+
+
+def test_celery_dead_letters(terminals, raftq_cluster, raftq_client):
+    settings = blocks("docs/guide/celery/dead-letters.md", "python")[0]
+    save_celery_application(terminals, raftq_cluster.url, settings)
+    terminals.run("python -c 'import tasks; tasks.add.delay(1, 2)'")
+    options = raftq_client.describe_queue("celery").options
+    assert options["delivery_limit"] == 4  # The first delivery, and three more.
+    assert options["dead_letter_queue"] == "kombu.dead-letters"

@@ -125,3 +125,25 @@ def test_java(tmp_path):
     (tmp_path / "pom.xml").write_text(POM.format(*dependency.split(":")))
     run(["mvn", "--batch-mode", "--quiet", COPY_JARS], tmp_path)
     check(["java", "--class-path", "target/dependency/*", "Orders.java"], tmp_path)
+
+
+@pytest.mark.soak
+def test_the_aws_command(tmp_path):
+    require("aws")
+    commands = re.findall(r"^aws .+", PAGE, re.MULTILINE)[:2]
+
+    async def main():
+        async with (
+            Cluster(1, data=tmp_path / "data") as cluster,
+            serving(Settings(url=cluster.url, port=0)) as endpoint,
+            cluster.client() as client,
+        ):
+            for command in commands:
+                words = command.replace("http://127.0.0.1:9324", endpoint).split()
+                # An old CLI ignores the variable, and would call Amazon.
+                words += ["--endpoint-url", endpoint]
+                await asyncio.to_thread(run, words, tmp_path, env=environment(endpoint), seconds=90)
+            [message] = await client.receive("orders")
+            assert message.body == b"hello"
+
+    asyncio.run(main())
