@@ -9,6 +9,7 @@ If that function is renamed or removed, planting raises KeyError: update `MUTATI
 import asyncio
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from raftq.backup import locks, prune, restore
@@ -383,7 +384,7 @@ async def _without_catch_up(find_end: Function, partition: PartitionReader[Any])
 
 def _with_fixed_end(keep: Function, partition: PartitionReader[Any], *fetched: object) -> None:
     keep(partition, *fetched)
-    partition._removed = partition._removed._replace(end=0)
+    partition._absent = replace(partition._absent, log_end=0)
 
 
 MUTATIONS: Final[dict[str, list[Wrap]]] = {
