@@ -62,6 +62,8 @@ MOVED: Final = {
     "raftq.env.s3_settings": "raftq.stores.s3_settings",
     "raftq.env.s3_store": "raftq.stores.s3_store",
     "raftq.env.stores": "raftq.stores.opening",
+    "raftq.jobs.core.calls": "raftq.calls.format",
+    "raftq.jobs.ids": "raftq.calls.ids",
     "raftq.past.replay": "raftq.log_replay",
     "raftq.pending": "raftq.pending_connections",
     "raftq.queue.queries": "raftq.queue.administration.queries",

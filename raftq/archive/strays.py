@@ -12,6 +12,7 @@ from raftq.archive import compat
 from raftq.archive.contents import Contents
 from raftq.archive.format import DRAFT_NAME, HEAD, NEWEST_PRUNE, RECORD_NAME
 from raftq.archive.repository import VERSION_1_CATALOG
+from raftq.plurals import abridged
 
 _AUDIT_RESULT_OR_LOCK: Final = re.compile(r"audits/\d+-\d+|locks/archive-[\w-]+")
 _EXAMPLES: Final = 3
@@ -34,6 +35,4 @@ def _is_bookkeeping(name: str, contents: Contents) -> bool:
 
 
 def describe_strays(strays: Sequence[str]) -> str:
-    shown = ", ".join(strays[:_EXAMPLES])
-    more = f" and {len(strays) - _EXAMPLES:,} more" if len(strays) > _EXAMPLES else ""
-    return f"no record names the files {shown}{more}"
+    return f"no record names the files {abridged(strays, _EXAMPLES, grouped=True)}"

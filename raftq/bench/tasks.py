@@ -9,6 +9,7 @@ from typing import Any, Final
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.limits import MIB
+from raftq.task_groups import cancel_all
 
 _RECEIVE_SECONDS: Final = 30.0
 
@@ -20,9 +21,7 @@ async def background(*work: Coroutine[Any, Any, None]) -> AsyncIterator[list[asy
     try:
         yield tasks
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(tasks)
 
 
 async def in_batches(

@@ -18,6 +18,7 @@ from raftq.federation.message import AnyFederated
 from raftq.federation.receiving import race, rotated
 from raftq.federation.subscriptions import PartSubscriptions
 from raftq.placement.federation import Layout
+from raftq.task_groups import cancel_all
 
 _FOLLOW_SECONDS: Final = 0.2
 
@@ -83,8 +84,7 @@ class FederatedConsumer(Generic[AnyFederated]):
     ) -> None:
         self.is_closed = True
         if self._following is not None:
-            self._following.cancel()
-            await asyncio.gather(self._following, return_exceptions=True)
+            await cancel_all([self._following])
         while self._taken and not self._options.get("auto_ack"):
             message = self._taken.popleft()
             with suppress(RaftqError):

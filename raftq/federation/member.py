@@ -39,6 +39,7 @@ from raftq.ids import ClusterId, QueueId
 from raftq.parsing import Duration
 from raftq.placement.federation import ClusterRecord, Destination
 from raftq.redaction import printable
+from raftq.task_groups import cancel_all
 from raftq.wire import operations as ops
 
 log = logging.getLogger("raftq.federation")
@@ -398,8 +399,7 @@ class MemberClient(ClusterClient):
             if flush or goodbye:
                 with suppress(RaftqError):
                     await self.run(self.close(flush=flush, goodbye=goodbye))
-            self._probing.cancel()
-            await asyncio.gather(self._probing, return_exceptions=True)
+            await cancel_all([self._probing])
         self._resources.consumers = []
         await self._settling.close()
         await self.close(flush=False, goodbye=False)

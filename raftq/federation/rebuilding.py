@@ -21,6 +21,7 @@ from raftq.federation.moves import compat, ending
 from raftq.federation.moves.republishing import adopt_copy, is_unfinished_copy
 from raftq.placement.federation import MOVE_LABEL, Layout, Move, QueueRecord
 from raftq.placement.shards import ShardMap, pages
+from raftq.plurals import abridged
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.task_groups import at_most, together
 from raftq.wire import operations as ops
@@ -131,10 +132,10 @@ def _choose(surveyed: dict[str, list[Held]], unnoted: Unnoted) -> dict[str, list
         doubtful += sorted(f"{name} on {each.member.name}" for each in others)
         chosen[name] = sure + others if unnoted == "adopt" else sure
     if doubtful and unnoted == "refuse":
-        more = f" and {len(doubtful) - _NAMES_SHOWN:,} more" * (len(doubtful) > _NAMES_SHOWN)
+        names = abridged(doubtful, _NAMES_SHOWN, grouped=True)
         raise InvalidArgument(
-            f"nothing shows whether these queues were federated: {', '.join(doubtful[:_NAMES_SHOWN])}"
-            f"{more}; repeat the command with `--unnoted skip` or `--unnoted adopt`"
+            f"nothing shows whether these queues were federated: {names}; "
+            "repeat the command with `--unnoted skip` or `--unnoted adopt`"
         )
     return chosen
 

@@ -65,9 +65,9 @@ class Finding(NamedTuple):
 
     @classmethod
     def about(
-        cls, audit: str, node: str | None, group: int, detail: str, *, is_note: bool = False
+        cls, audit: str, node: str | None, group: int | None, detail: str, *, is_note: bool = False
     ) -> "Finding":
-        """A finding about a replica, or without `node` about a group."""
+        """A finding about a replica, without `node` about a group, or without both about the audit."""
         return cls(audit, is_note, node, group, None, None, None, detail)
 
     def __str__(self) -> str:

@@ -28,6 +28,7 @@ from raftq.embedded.ledger import write_ledger
 from raftq.env import loop
 from raftq.launcher.processes import Processes
 from raftq.parsing import is_empty
+from raftq.task_groups import cancel_all
 
 QUEUE: Final = "stdlib"
 PARTITIONS: Final = 4
@@ -154,9 +155,7 @@ class _Demo:
             published_at = time.monotonic()
             await self._drain(publisher, consumers)
             drain_seconds = time.monotonic() - published_at
-            for consumer in consumers:
-                consumer.cancel()
-            await asyncio.gather(*consumers, return_exceptions=True)
+            await cancel_all(consumers)
             assert self._restart is not None, "half of the input is part of it"
             await self._restart
             progress.phase("waiting for the killed node to catch up, comparing replicas")

@@ -18,6 +18,7 @@ from raftq.env.service_output import buffer_output
 from raftq.env.signals import stop_on_signal, survive_hangup
 from raftq.gateway.settings import DEFAULT_PORT, Settings, read_key_file
 from raftq.launcher.processes import Processes
+from raftq.task_groups import cancel_all
 
 _SHUTDOWN_SECONDS = 25.0
 _POLL_SECONDS = 0.5
@@ -113,11 +114,9 @@ async def _run_until(
     stopping = asyncio.ensure_future(stop.wait())
     reporting = asyncio.ensure_future(_report_unready(processes))
     await asyncio.wait({starting, stopping}, return_when=asyncio.FIRST_COMPLETED)
-    reporting.cancel()
-    await asyncio.gather(reporting, return_exceptions=True)
+    await cancel_all([reporting])
     if not starting.done():
-        starting.cancel()
-        await asyncio.gather(starting, return_exceptions=True)
+        await cancel_all([starting])
         return 0
     starting.result()
     async with AsyncExitStack() as stack:

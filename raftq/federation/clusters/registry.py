@@ -45,7 +45,7 @@ from raftq.placement.federation import (
 )
 from raftq.placement.shards import ShardMap
 from raftq.redaction import printable
-from raftq.task_groups import together
+from raftq.task_groups import cancel_all, together
 from raftq.wire import operations as ops
 
 REFRESH_SECONDS: Final = 0.5
@@ -471,9 +471,7 @@ class Registry:
             await requeue_moved(list(self._members.values()), goodbye=goodbye)
         self._is_closed = True
         tasks = [task for task, _ in self._refreshing.values()] + list(self._watches.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(tasks)
         await asyncio.gather(
             *(each.shut_down(flush=flush, goodbye=goodbye) for each in self._members.values()),
             *self._replaced.values(),

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from raftq.plurals import abridged
 from raftq.wire import operations as ops
 
 
@@ -58,5 +59,4 @@ def problems(status: ops.Status) -> Iterator[Problem]:
 
 
 def _groups(numbers: Sequence[int]) -> str:
-    more = f" and {len(numbers) - 8} more" if len(numbers) > 8 else ""
-    return f"Raft group{'s' * (len(numbers) > 1)} {', '.join(map(str, numbers[:8]))}{more}"
+    return f"Raft group{'s' * (len(numbers) > 1)} {abridged(numbers, 8)}"

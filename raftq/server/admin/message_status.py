@@ -5,7 +5,7 @@ from itertools import chain
 from typing import Final
 
 from raftq.batch import read_header, with_queue
-from raftq.errors import Corrupted, InvalidArgument, RaftqError, ReplicaDamaged
+from raftq.errors import Corrupted, InvalidArgument, ReplicaDamaged
 from raftq.ids import Offset
 from raftq.limits import KIB, MAX_BATCH_MESSAGES
 from raftq.queue.administration.statuses import UNKNOWN, Status, finished_among, statuses
@@ -13,7 +13,6 @@ from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.server.handlers.awaited import AwaitedMessages, Place
 from raftq.server.routing.dispatcher import serves
-from raftq.server.routing.eager import Signal
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import open_partition
 from raftq.storage.reading import StoredBatch
@@ -153,10 +152,5 @@ def _is_mirrored(stored: StoredBatch, sent: ops.FindBatch) -> bool:
 
 
 async def _confirmed_partition(call: ServerCall) -> Partition:
-    # A plain linearizable read could miss a send that was acknowledged before its commit.
-    confirmed = Signal[object](loop=call.context.loop)
-    call.group.read_with_early_acks(lambda error, _: confirmed.set(error))
-    error = await confirmed
-    if isinstance(error, RaftqError):
-        raise error
+    await call.read_with_early_acks()
     return open_partition(call.machine, *call.partition)

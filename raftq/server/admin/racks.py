@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raftq.ids import METADATA_GROUP, GroupId
-from raftq.plurals import counted
+from raftq.plurals import abridged, counted
 
 _NAMES_MAX: Final = 8
 
@@ -44,7 +44,7 @@ def rack_warnings(
     ]
     if without_rack := [node.name for node in nodes if not node.rack]:
         warnings.append(
-            f"no rack is set for {_listed(without_rack)}, so it is not known what else losing "
+            f"no rack is set for {abridged(without_rack, _NAMES_MAX)}, so it is not known what else losing "
             "a rack would stop; start every node with --rack"
         )
     return warnings
@@ -78,9 +78,10 @@ def _remedy(nodes: Sequence[RackedNode], group: GroupId, wanted_voters: int) -> 
 
 
 def _loss_text(racks: Collection[str], groups: Sequence[GroupId]) -> str:
-    names = _listed([repr(rack) for rack in sorted(racks)])
-    numbers = _listed(
-        [f"{group} (metadata)" if group == METADATA_GROUP else str(group) for group in groups]
+    names = abridged([repr(rack) for rack in sorted(racks)], _NAMES_MAX)
+    numbers = abridged(
+        [f"{group} (metadata)" if group == METADATA_GROUP else str(group) for group in groups],
+        _NAMES_MAX,
     )
     noun = "group" if len(groups) == 1 else "groups"
     if len(racks) == 1:
@@ -88,8 +89,3 @@ def _loss_text(racks: Collection[str], groups: Sequence[GroupId]) -> str:
     if len(groups) == 1:
         return f"losing any of the racks {names} would stop group {numbers}"
     return f"losing any of the racks {names} would stop some of the groups {numbers}"
-
-
-def _listed(names: Sequence[str]) -> str:
-    text = ", ".join(names[:_NAMES_MAX])
-    return f"{text} and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else text

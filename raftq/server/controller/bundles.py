@@ -9,6 +9,7 @@ from collections.abc import Hashable, Iterable, Iterator, Sequence
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.metadata import MetadataMachine, Queue, transactions
 from raftq.placement.partitions import Part
+from raftq.plurals import abridged
 
 
 class _Classes:
@@ -99,4 +100,4 @@ class PartitionTies:
 def listed(names: Iterable[str]) -> str:
     """At most five of the queue names, for a message."""
     quoted = [repr(name) for name in dict.fromkeys(names)]
-    return ", ".join(quoted[:5]) + (f" and {len(quoted) - 5} more" if quoted[5:] else "")
+    return abridged(quoted, 5)

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raftq.batch import DEDUP, Batch, read_header
-from raftq.errors import Busy, Corrupted, InvalidArgument, RaftqError, ReplicaDamaged
+from raftq.errors import Busy, Corrupted, InvalidArgument, ReplicaDamaged
 from raftq.host import Group
 from raftq.limits import KIB, MIB, SECOND
 from raftq.queue.administration.unsettled import is_duplicate
@@ -36,7 +36,6 @@ from raftq.queue.structures.ranges import RangeSet
 from raftq.server.admin.offsets import known_queue
 from raftq.server.keys.indexer import KeyIndexer, ReplicaIndexes, rebuild
 from raftq.server.routing.dispatcher import serves
-from raftq.server.routing.eager import Signal
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import open_partition
 from raftq.storage.keys.index import KeyIndex
@@ -67,12 +66,7 @@ async def indexed_partition(call: ServerCall, fields: ops.KnownQueue) -> Partiti
     Raises: InvalidArgument if it has no key index; Busy, QueueNotFound and the errors of a leader.
     """
     known_queue(call, fields)
-    confirmed = Signal[object](loop=call.context.loop)
-    # Some writes are acknowledged before their commit, and this waits for those too.
-    call.group.read_with_early_acks(lambda error, _: confirmed.set(error))
-    error = await confirmed
-    if isinstance(error, RaftqError):
-        raise error
+    await call.read_with_early_acks()
     partition = open_partition(call.machine, *call.partition)
     if partition.versions is None:
         raise InvalidArgument(

@@ -130,6 +130,12 @@ class ServerCall:
         self.group.read(lambda error, _: outcome.set(error))
         _checked(await outcome, object)
 
+    async def read_with_early_acks(self) -> None:
+        """Like `read`, which alone could miss a send that was acknowledged before its commit."""
+        outcome = Signal[object](loop=self.context.loop)
+        self.group.read_with_early_acks(lambda error, _: outcome.set(error))
+        _checked(await outcome, object)
+
     def submit(
         self, header: bytes, body: Buffer = b"", *, reserve: bool = True, rest: _Rest = ()
     ) -> Signal[object]:

@@ -278,16 +278,7 @@ def acknowledged(
 
 
 def _note(detail: str) -> Finding:
-    return Finding(
-        audit=NAME,
-        is_note=True,
-        node=None,
-        group=None,
-        queue=None,
-        partition=None,
-        offset=None,
-        detail=detail,
-    )
+    return Finding.about(NAME, node=None, group=None, detail=detail, is_note=True)
 
 
 def _check_buckets(

@@ -19,6 +19,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.limits import SECOND
 from raftq.parsing import parse_choice
+from raftq.plurals import abridged
 from raftq.queue_options import DELIVERY_OPTIONS, STORED, options_of
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.connection import Connection
@@ -262,9 +263,7 @@ def _other_dead_letters(subscriptions: list[SubscriptionReport]) -> list[str]:
 
 
 def _listed(queues: Collection[str]) -> str:
-    names = ", ".join(map(repr, sorted(queues)[:_LISTED_MAX]))
-    if len(queues) > _LISTED_MAX:
-        names += f" and {len(queues) - _LISTED_MAX:,} more"
+    names = abridged([repr(name) for name in sorted(queues)], _LISTED_MAX, grouped=True)
     return f"queue {names}" if len(queues) == 1 else f"queues {names}"
 
 
