@@ -18,7 +18,7 @@ EXEMPT = {
 }
 INLINED = "partition.sizes.end_offset - partition.line.needed_from"
 """Admission computes this for every batch, where a call would slow single sends."""
-SETS = {"void", "lost", "folded", "removed", "deleted_in_use"}
+SETS = {"annulled", "lost", "folded", "removed", "deleted_in_use"}
 NUMBERS = set(OffsetLine.__slots__) - SETS
 SET_CHANGES = {"add", "add_all", "include", "remove", "take", "forget_below", "restore"}
 
@@ -72,7 +72,7 @@ def test_other_code_only_asks_the_line():
     ("code", "expected"),
     [
         ("partition.line.floor += 1", ["assigns a field"]),
-        ("line.void.add(1, 2)", ["changes a set"]),
+        ("line.annulled.add(1, 2)", ["changes a set"]),
         ("max(start, self.line.released)", ["computes with a boundary"]),
         ("line.released < line.floor", ["compares boundaries"]),
         ("start < line.floor", []),

@@ -7,14 +7,13 @@ from queue_large import Unchecked, most_calls_in_a_step
 from queue_world import DEFAULT, QUEUE, SECOND, Client, World, copy_of, offsets, replay
 
 from raftq.batch import encode
+from raftq.endings import DEAD_LETTER_REASONS
 from raftq.errors import InvalidArgument
 from raftq.machine import Admitted, Later
 from raftq.queue import commands
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.core import encode_subscribe, encode_unsubscribe
 from raftq.queue.consuming import eviction
-from raftq.queue.state import dead_letters
-from raftq.wire.control import REASONS
 
 
 def test_an_empty_message_behind_one_that_is_too_long_waits_for_the_next_receive():
@@ -161,9 +160,5 @@ def test_a_window_of_times_can_only_become_longer():
 
 
 def test_every_reason_to_die_can_be_asked_for():
-    words = {
-        value
-        for name, value in vars(dead_letters).items()
-        if name.isupper() and isinstance(value, str) and name != "FORWARDED"
-    }
-    assert words | {"expired"} == set(REASONS)
+    released = {"delivery_limit", "rejected", "expired", "overflow", "late", "queue_deleted"}
+    assert set(DEAD_LETTER_REASONS) == released

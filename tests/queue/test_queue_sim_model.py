@@ -158,7 +158,7 @@ def test_an_unlawful_answer_is_seen(said):
         (False, {"passed": 5}, "passed and end are out of order"),
         (False, {"floor": 1}, "is not a log"),
         (False, {"log_start": 4}, "disagrees with the option"),
-        (False, {"void": union([(4, 5)])}, "a later message"),
+        (False, {"annulled": union([(4, 5)])}, "a later message"),
         (False, {"released": 2, "deleted_in_use": union([(1, 2)])}, "still has a record"),
         (False, {"lost": union([(2, 3)])}, "is_folded is unset"),
         (False, {"folded": union([(2, 3)])}, "is_folded is unset"),

@@ -443,7 +443,7 @@ def test_other_undeliverable_messages_of_a_moved_log_are_not_taken_for_skipped(s
         assert await bodies(west) == [b"expired", b"first", b"duplicate", b"cancelled"]
 
     sites.run(fill, sites.west)
-    assert list(partition_of(sites.west).line.void) == [(0, 1), (2, 4)]
+    assert list(partition_of(sites.west).line.annulled) == [(0, 1), (2, 4)]
 
 
 def test_an_empty_expired_message_of_a_moved_log_is_not_taken_for_skipped(sites):

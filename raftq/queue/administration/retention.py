@@ -145,7 +145,7 @@ def _first_stored(partition: Partition, start: int, lost_in_transit: RangeSet | 
     """
     first = partition.first_needed(start)
     absent = [each for each in (partition.line.lost, lost_in_transit, skipped(partition)) if each]
-    is_undeliverable = partition.line.void.overlaps(first, first + 1)
+    is_undeliverable = partition.line.annulled.overlaps(first, first + 1)
     if partition.arrival and is_undeliverable:
         # It may be skipped without a marker. A repair would then wait for good for a batch that no replica has.
         maybe_skipped = itertools.islice(unexplained(partition, first), 1)

@@ -22,7 +22,7 @@ from raftq.queue.structures.ranges import RangeSet, union
 MARKER_PREFIX: Final = "raftq-skipped-"
 _MARKER: Final = re.compile(rf"{MARKER_PREFIX}(\d{{1,19}})-(\d{{1,19}})")
 _TTL_POSITION: Final = PUBLISH_OPTIONS.index("message_ttl_us")
-_VOID_RANGES_MAX: Final = 10_000
+_ANNULLED_RANGES_MAX: Final = 10_000
 """Bounds one search among the duplicates and cancellations of a long log."""
 _EXAMINED_RANGES: Final = 64
 """Each costs a read or two. A log with more has messages with their own time to live."""
@@ -125,15 +125,15 @@ def may_lack_record(partition: Partition) -> bool:
 
 def _without_reason(partition: Partition, start: int) -> Iterator[tuple[int, int]]:
     """The retained, undeliverable messages from `start` on that neither a subscription nor the partition explains."""
-    if not partition.arrival or not partition.line.void:
+    if not partition.arrival or not partition.line.annulled:
         return
     undeliverable = (
         part
         for unseen in _unseen_by_all(partition, max(start, partition.line.keep_from))
-        for part in partition.line.void.covered(*unseen)
+        for part in partition.line.annulled.covered(*unseen)
     )
     explanations = (skipped(partition), partition.line.lost, *partition.origins.annulled.values())
-    for candidate in islice(undeliverable, _VOID_RANGES_MAX):
+    for candidate in islice(undeliverable, _ANNULLED_RANGES_MAX):
         remaining = [candidate]
         for explained in explanations:
             remaining = [rest for part in remaining for rest in explained.missing(*part)]

@@ -47,7 +47,7 @@ def _recorded_from(partition: Partition, level: int) -> int:
     return max(first, partition.origins.folded_below)
 
 
-def _void_in_log(partition: Partition, start: int, stop: int) -> Iterator[tuple[int, int]]:
+def _annulled_in_log(partition: Partition, start: int, stop: int) -> Iterator[tuple[int, int]]:
     """Every message of a log that no subscription can get, except dead letters.
 
     These count as cancelled, because below level 3 a log outlives the records of a cancellation.
@@ -55,8 +55,8 @@ def _void_in_log(partition: Partition, start: int, stop: int) -> Iterator[tuple[
     subscriptions = partition.subscriptions.values()
     if not partition.config.is_log:
         return
-    for void in partition.line.void.covered(start, stop):
-        parts = [void]
+    for annulled in partition.line.annulled.covered(start, stop):
+        parts = [annulled]
         for each in subscriptions:
             parts = [left for part in parts for left in each.dead.missing(*part)]
         yield from parts
@@ -95,7 +95,9 @@ def unsettled(partition: Partition, start: int, shared: Shared) -> dict[str, Any
         else:
             ranges.append([low, high])
     start, level = min(start, end), shared.level
-    cancelled = merge(_recorded(partition, CANCELLED, start), _void_in_log(partition, start, end))
+    cancelled = merge(
+        _recorded(partition, CANCELLED, start), _annulled_in_log(partition, start, end)
+    )
     periods = _periods(partition)
     if not levels.ORIGINS.at(level) and partition.version > 1:
         periods = [(end, None)]
@@ -105,7 +107,7 @@ def unsettled(partition: Partition, start: int, shared: Shared) -> dict[str, Any
         "more": next(needed, None) is not None,
         "end": end,
         "earliest": partition.line.earliest,
-        "discarded": list(islice(partition.line.void.covered(start, end), _PAGE_RANGES)),
+        "discarded": list(islice(partition.line.annulled.covered(start, end), _PAGE_RANGES)),
         "cancelled": list(islice(cancelled, _PAGE_RANGES)),
         "repeated": list(islice(_recorded(partition, REPEATED, start), _PAGE_RANGES)),
         "recorded_from": _recorded_from(partition, level),

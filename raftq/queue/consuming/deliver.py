@@ -6,7 +6,7 @@ Rules:
 2. A retry gets what is left of its original's deliveries, since the response may have been lost.
    If nothing is left, it runs again.
 3. A taker that gets nothing stores no reply, so it can wait and be proposed again with its number.
-4. Each receive starts behind the partition that served the last one first, so that none starves.
+4. If a receive gets its first delivery from partition n, the next starts at n + 1, so none starves.
 
 `predictions` repeats the simplest case without changing anything. Keep the two in step.
 """
@@ -139,7 +139,7 @@ def _pick(
             continue
 
         if is_fragmented:
-            # They came from single spans, which `held` may show merged.
+            # Each message may have been a span of its own, even if `held` shows them merged.
             state.apply_cost += (wanted - messages) // 2
         # The first delivery touches `shared` for all, and advances the rotation (rule 4).
         if first:

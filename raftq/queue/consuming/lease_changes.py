@@ -2,7 +2,7 @@
 
 Rules:
 1. An ack after its lease has timed out still removes a message that is not in flight, so that
-   finished work is not repeated. With per-key ordering it does not, which could break a key's order.
+   finished work is not repeated. With per-key ordering it is refused, to keep the key's order.
 2. In a standard queue with semantics="sqs", a handle names its message for as long as that exists.
    After its own lease has ended, it acts on the message's current lease, or on the waiting message.
 """
@@ -34,7 +34,10 @@ from raftq.queue.structures.spans import HISTORY_ATTEMPTS, Span
 
 
 def settle(state: State, meta: Meta, command: SettleLeases) -> Result[LeasesSettled]:
-    """Apply the changes in order, except that the acks are applied together at the end."""
+    """Apply the changes in order, except that the acks are applied together at the end.
+
+    A timeout of 0 would overtake an ack of the same lease, so the server refuses a mix of the two.
+    """
     results = []
     effects: list[Effect] = []
     acks: list[Item] = []
@@ -60,7 +63,7 @@ def settle(state: State, meta: Meta, command: SettleLeases) -> Result[LeasesSett
             acked.add(item)
         elif change.action == PURGE:
             effects += _purge(state, held)
-        elif change.action:
+        elif change.action > 0:
             set_timeout(state, held, meta.log_time, visibility=change.action)
         else:
             effects += time_out_now(state, meta, held)
@@ -135,7 +138,7 @@ def _change_waiting(
         return EXPIRED
     (span,) = waiting
     is_its_message = _was_in(span, change.delivery)
-    if not (is_its_message and change.action):
+    if not is_its_message or change.action == 0:
         # Put it back: the handle is another message's, or asks only that it be visible.
         subscription.ready_queue.revive(span)
         return OK if is_its_message else EXPIRED

@@ -121,7 +121,7 @@ def _revive(partition: Partition, subscription: Subscription, span: Span, now: i
         partition.discard(subscription, span.start, start, RETENTION)
     partition.discard_removed(subscription, start, span.stop)
     for part in partition.line.removed.missing(start, span.stop):
-        for low, high in partition.line.void.covered(*part):
+        for low, high in partition.line.annulled.covered(*part):
             expire(partition, subscription, span._replace(start=low, stop=high), now)
     for low, high in partition.line.receivable(start, span.stop):
         partition.revive(subscription, span._replace(start=low, stop=high))

@@ -2,13 +2,14 @@
 
 Rules:
 1. Only failures count against the delivery limit, so that restarting consumers dead-letters
-   nothing. A failure is a nack (unless count=False), a timeout, or a disconnect without `goodbye`,
-   for the oldest message of each delivery. In a prefetched delivery, timeouts and disconnects count
-   against the started messages instead (`state.suspects`).
+   nothing. A failure is a nack (unless count=False), a timeout, or a disconnect without `goodbye`.
+   A disconnect counts only against the oldest message of each delivery. In a prefetched delivery,
+   timeouts and disconnects count against the started messages instead (`state.suspects`).
 2. At the limit, the same command dead-letters the message, so that no receive can take it again.
    A lease of an SQS queue leaves that to the next receive (`receive_limit`).
-3. Retention, removal and times to live pass over messages in flight. So they are applied when a
-   message comes back, or it would be delivered again after its end.
+3. Retention, removal and times to live leave a message in flight, where it can still be
+   acknowledged. They take effect if it comes back, or it would be delivered again after its end.
+   Only in an SQS queue does an expiry end a lease at once (`administration.expiry`).
 4. A failed message waits for the nack's delay, or else for the queue's backoff, which doubles with
    each failure.
 """
@@ -191,11 +192,11 @@ def _still_deliverable(
         remaining = partition.line.removed.missing(start, stop)
     deliverable = []
     for part in remaining:
-        for low, high in partition.line.void.covered(*part):
+        for low, high in partition.line.annulled.covered(*part):
             expired = span._replace(start=low, stop=high)
             dead_lettered += expire(partition, subscription, expired, now)
             subscription.ready_queue.end(low, high)
-        for low, high in partition.line.void.missing(*part):
+        for low, high in partition.line.annulled.missing(*part):
             deliverable.append(span._replace(start=low, stop=high))
     return deliverable
 

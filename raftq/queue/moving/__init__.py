@@ -20,7 +20,8 @@ COPYING, and takes one state after another until it is *promoted*. Decisions 001
 Rules:
 
 1. A partition in transit is not in `State.partitions`. Otherwise an ack or a timer could change it after
-   its state was copied, and the change would be lost.
+   its state was copied, and the change would be lost. Apply cannot refuse a publish, so admission holds
+   publishes back from the moment that FENCE enters the log, and refuses them once it is applied.
 2. Every step can be repeated, because a new leader does not know how far the last one came.
 3. Ids of moves ascend, and a group remembers the last one that ended for each partition. Otherwise a late
    FENCE or BEGIN would start a cancelled move, which nobody would end.

@@ -24,6 +24,7 @@ from raftq.queue.commands.core import (
 )
 from raftq.queue.commands.forward import Forward, SetMissingTarget
 from raftq.queue.commands.holds import SetHold
+from raftq.queue.commands.item_columns import fields_of
 from raftq.queue.commands.leases import SettleLeases
 from raftq.queue.commands.move import Move, OpenGuest
 from raftq.queue.commands.offsets import Cancel, SetCursor
@@ -42,8 +43,6 @@ _ON_ONE_PARTITION: Final = (
 )  # fmt: skip
 SETTLES: Final = (Ack, Extend, Nack, Start)
 """These name any number of partitions, so one in transit must not fail the whole command."""
-_KEY: Final = slice(2)
-"""The queue and partition, with which the items of all `SETTLES` begin."""
 
 
 def _load(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
@@ -117,10 +116,11 @@ def settle_here(
     state: State, meta: Meta, command: Any, handler: Callable[[State, Meta, Any], Result[Any]]
 ) -> Result[Settled | PartlySettled]:
     """Apply one of the `SETTLES` to the partitions that are not in transit, and name the others."""
-    away = {item[_KEY]: None for item in command.items if item[_KEY] in state.transits}
+    keys = ((queue, partition) for queue, partition, _, _, _, _ in fields_of(command.items))
+    away = dict.fromkeys(key for key in keys if key in state.transits)
     if not away:
         return handler(state, meta, command)
-    items = [item for item in command.items if item[_KEY] not in away]
+    items = [item for item in command.items if (item.queue, item.partition) not in away]
     settled, effects = handler(state, meta, command._replace(items=items))
     assert isinstance(settled, Settled), "a settle is never refused"
     return Applied(PartlySettled(settled.stale, tuple(away)), effects)

@@ -26,7 +26,8 @@ def activate(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
     transit = state.transits.get(command.key)
     effects: tuple[Effect, ...] = ()
     if transit is not None and transit.standby is not None:
-        effects = _promote(state, meta, transit, transit.standby, generation=command.origin - 1)
+        generation = command.origin - 1  # An `origin` of 0 is an ordinary ACTIVATE.
+        effects = _promote(state, meta, transit, transit.standby, generation)
     partition = state.partitions.get(command.key)
     if partition is None:
         return target.activate(state, meta, command)

@@ -181,7 +181,7 @@ def _partition(partition: Partition, added: dict[str, extensions.SnapshotField])
         partition.traits.encoded(),
         partition.timers.scheduled.encoded(),
         partition.timers.lifetimes.encoded(),
-        partition.line.void.chunks(),
+        partition.line.annulled.chunks(),
         partition.dedup.encoded(),
         list(partition.cursors.items()),
         partition.producers.encoded(),
@@ -385,7 +385,7 @@ def _read_partition(values: Any) -> Generator[None, None, Partition]:
     added = extensions.take(values)
     queue, number, version, config, needed_from, log_start, floor, *rest = values
     released, messages, message_bytes, epoch, *rest = rest
-    sealed, sizes, traits, scheduled, lifetimes, void, *rest = rest
+    sealed, sizes, traits, scheduled, lifetimes, annulled, *rest = rest
     dedup, cursors, producers, subscriptions = rest
     is_empty = values[_PARTITION_EMPTIES] == _empty_values()[0]
     shares = is_empty and added.keys().isdisjoint(("arrivals", "evicted", "origins"))
@@ -400,8 +400,8 @@ def _read_partition(values: Any) -> Generator[None, None, Partition]:
     if not shares:
         yield from partition.timers.scheduled.restore(*scheduled)
         yield from partition.timers.lifetimes.restore(*lifetimes)
-        partition.line.void = RangeSet()
-        yield from partition.line.void.restore(*void)
+        partition.line.annulled = RangeSet()
+        yield from partition.line.annulled.restore(*annulled)
         yield from partition.dedup.restore(dedup)
     partition.cursors = dict(cursors)
     for encoded in subscriptions:

@@ -15,11 +15,11 @@ Two more boundaries say where the bodies are. They move independently of those a
        in kept files,      in kept files,          in the group's log
        if still needed     also for audits
 
-Five sets hold the exceptions: `void`, `lost`, `folded`, `removed` and `deleted_in_use`. They may overlap.
+Five sets hold the exceptions: `annulled`, `lost`, `folded`, `removed` and `deleted_in_use`. They may overlap.
 What each subscription has finished is not known here. `Partition.gone` combines the two.
 
 Other code may pass a boundary on, compare an offset with it, or look into one set. Only this class changes a
-field, computes with a boundary or combines sets. A new ending would otherwise be missed by one of the copies.
+field, computes with a boundary or combines sets. A rule that was copied elsewhere would miss the next new set.
 `broken_invariants` has the invariants, which the simulator asserts.
 """
 
@@ -39,6 +39,7 @@ class OffsetLine:
 
     __slots__ = (
         "_sizes",
+        "annulled",
         "audit_from",
         "deleted_in_use",
         "floor",
@@ -51,7 +52,6 @@ class OffsetLine:
         "released",
         "removed",
         "removed_bytes",
-        "void",
     )
 
     def __init__(self, sizes: MessageBytes, *, is_log: bool) -> None:
@@ -69,16 +69,16 @@ class OffsetLine:
         """A RELEASE_PAST has taken the messages below this offset out of this group's log."""
         self.audit_from = 0
         """The passed messages below this offset are beyond the audit retention. Apply does not cap it."""
-        self.void = empties.RANGES
-        """Expired, cancelled and duplicate messages, which must not be delivered.
+        self.annulled = empties.RANGES
+        """The messages that must not be delivered: expired, cancelled, duplicate, lost, or skipped by a promotion.
 
         A message that expires in flight is ended when it is requeued. Members below `needed_from` are dropped
         whenever that rises.
         """
         self.lost = empties.RANGES
-        """The messages that a forced recovery has given up. In a log they are absent although not gone."""
+        """The messages that a forced recovery has given up. Their bodies are absent, even where a log retains them."""
         self.folded = empties.RANGES
-        """The messages without records, until they are truncated; see `administration.folding`."""
+        """The finished messages whose outcomes are kept only as totals; see `administration.folding`."""
         self.is_folded = False
         """Whether records were ever folded, or messages lost. The state then needs `levels.KEPT_FILES`."""
         self.removed = empties.RANGES
@@ -96,7 +96,7 @@ class OffsetLine:
             yield "passed and end are out of order"
         if self.floor and not self.is_log:
             yield "it has a floor, but is not a log"
-        for ranges in self.void, self.lost, self.folded, self.removed, self.deleted_in_use:
+        for ranges in self.annulled, self.lost, self.folded, self.removed, self.deleted_in_use:
             if ranges.end > self.end:
                 yield "a set has an offset that a later message will get"
         for ranges in self.folded, self.removed, self.deleted_in_use:
@@ -199,17 +199,17 @@ class OffsetLine:
     @property
     def budgeted_ranges(self) -> int:
         """The number of ranges that count against the state budget. Only a recovery adds to `lost`."""
-        return len(self.void) + len(self.folded) + len(self.removed) + len(self.deleted_in_use)
+        return len(self.annulled) + len(self.folded) + len(self.removed) + len(self.deleted_in_use)
 
     def receivable(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
         """The parts of [start, stop) that a new subscription may receive, if they are not gone."""
-        for part in self.void.missing(start, stop):
+        for part in self.annulled.missing(start, stop):
             yield from self.removed.missing(*part)
 
     @property
     def undeliverable(self) -> tuple[RangeSet, ...]:
         """The sets that `receivable` leaves out."""
-        return self.void, self.removed
+        return self.annulled, self.removed
 
     @property
     def retained_bytes(self) -> int:
@@ -217,7 +217,7 @@ class OffsetLine:
         return self.bytes_from(self.keep_from)
 
     def bytes_from(self, start: int) -> int:
-        """The size of the messages from `start` on, which is at most `keep_from`, less `removed_bytes`."""
+        """The size of the messages from `start` on, less `removed_bytes`. `start` must not exceed `keep_from`."""
         return self._sizes.between(start, self.end) - self.removed_bytes if start < self.end else 0
 
     def unremoved_from(self, start: int) -> tuple[int, int]:
@@ -266,8 +266,8 @@ class OffsetLine:
             return False
         self.needed_from = lowest
         self._sizes.forget_below(lowest)
-        if self.void is not empties.RANGES:
-            self.void.forget_below(lowest)
+        if self.annulled is not empties.RANGES:
+            self.annulled.forget_below(lowest)
         return True
 
     def truncate_below(self, bound: int) -> None:
@@ -288,14 +288,14 @@ class OffsetLine:
 
     def annul(self, start: int, stop: int) -> None:
         """Prevent these messages from being delivered, even to a later subscription."""
-        if self.void is empties.RANGES:
-            self.void = RangeSet()
-        for part in list(self.void.missing(start, stop)):
-            self.void.add(*part)
+        if self.annulled is empties.RANGES:
+            self.annulled = RangeSet()
+        for part in list(self.annulled.missing(start, stop)):
+            self.annulled.add(*part)
 
     def reinstate(self, start: int, stop: int) -> None:
         """Undo `annul`."""
-        self.void.take(start, stop)
+        self.annulled.take(start, stop)
 
     def note_lost(self, ranges: Iterable[tuple[int, int]]) -> None:
         self.is_folded = True
@@ -315,7 +315,7 @@ class OffsetLine:
 
     def drop_records(self, start: int, stop: int) -> int:
         """Forget why messages that are gone were undeliverable; return the number of ranges dropped."""
-        return len(self.void.take(start, stop)) + len(self.deleted_in_use.take(start, stop))
+        return len(self.annulled.take(start, stop)) + len(self.deleted_in_use.take(start, stop))
 
     def note_folded(self, start: int, stop: int) -> tuple[int, int]:
         """Record folded messages; return the whole folded range around them, from `needed_from` on."""

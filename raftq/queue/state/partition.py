@@ -6,7 +6,7 @@
 
 The methods here need several parts. Above all, a body is needed while a log retains it, or a subscription
 has its message unfinished or dead. The rest (`gone`) may already have left the disk, so it is never delivered
-again, even to a new subscription.
+again, even to a new subscription. A hold (`held_from`) or the audit retention may keep it on disk for longer.
 """
 
 from itertools import count

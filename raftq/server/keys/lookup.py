@@ -107,12 +107,12 @@ class KeyLookup:
         partition = self.partition
         start = offsets[0]
         stop = offsets[-1] + 1
-        # A duplicate is `void`, and that set is much faster to search than the records of duplicates.
-        if self.skipped.overlaps(start, stop) or partition.line.void.overlaps(start, stop):
+        # A duplicate is `annulled`, and that set is much faster to search than the records of duplicates.
+        if self.skipped.overlaps(start, stop) or partition.line.annulled.overlaps(start, stop):
             for offset in offsets:
-                is_void = partition.line.void.overlaps(offset, offset + 1)
+                is_annulled = partition.line.annulled.overlaps(offset, offset + 1)
                 is_skipped = self.skipped.overlaps(offset, offset + 1)
-                if is_skipped or (is_void and is_duplicate(partition, offset)):
+                if is_skipped or (is_annulled and is_duplicate(partition, offset)):
                     hidden.add(offset)
         return hidden
 
