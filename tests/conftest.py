@@ -231,9 +231,10 @@ def _run_on_the_chosen_loop():
 def _keep_shared_structures_empty():
     """Idle partitions share them, so a change that lacks its `touch` would reach them all."""
     yield
+    if origins := sys.modules.get("raftq.queue.state.origins"):
+        assert not origins.NO_ORIGINS.encoded()
     if empties := sys.modules.get("raftq.queue.state.empties"):
         assert empties.SCHEDULE.is_unused
-        assert not sys.modules["raftq.queue.state.origins"].NO_ORIGINS.encoded()
         dead = empties.DEAD_LETTERS
         sized = (empties.DEDUP, empties.RETRIES, empties.DELIVERIES, dead, empties.LEASE_REQUESTS)
         assert not any(map(len, sized))
