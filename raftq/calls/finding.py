@@ -66,6 +66,8 @@ class JobFinder:
                 detail = await messages.detail_at(partition, offset)
                 held = Held(stored.message, detail, stored.receipt.sent_batch)
                 return await self._scan.job_in(held)
+            if letter := await messages.dead_at(partition, offset):
+                return await self._scan.job_in(letter)
         return None
 
     async def at_id(self, job_id: JobId) -> SeenJob | None:

@@ -13,7 +13,15 @@ from typing import Final, NamedTuple
 
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import Open
-from raftq.client.held import Detail, details_in, take_below, take_stored, unpack, without
+from raftq.client.held import (
+    Detail,
+    details_in,
+    first_letters,
+    take_below,
+    take_stored,
+    unpack,
+    without,
+)
 from raftq.client.message import BaseMessage
 from raftq.client.options import OFFSET_MAX
 from raftq.client.ports import SECOND_US
@@ -21,7 +29,7 @@ from raftq.client.reading.absent import NO_OFFSETS, Absent
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, RaftqError
-from raftq.ids import Micros, Offset, Partition
+from raftq.ids import Offset, Partition
 from raftq.limits import MIB
 from raftq.wire import operations as ops
 from raftq.wire.reading import StoredBatch
@@ -190,11 +198,7 @@ class Browser:
     async def _peek(
         self, info: QueueInfo, partition: Partition, ranges: list[Detail]
     ) -> AsyncGenerator[tuple[Position, Peeked | None]]:
-        """The messages of these ranges, by offset.
-
-        A dead letter outlasts a log's retention and the removal of its key, but a read leaves it out.
-        Without a request of its own, a search would miss a letter that can still be redriven.
-        """
+        """The messages of these ranges, by offset, with the dead letters that a read leaves out."""
         dead = deque(each for each in ranges if each.state == "dead")
         async with aclosing(self._read(info, partition, ranges)) as steps:
             async for position, peeked in steps:
@@ -212,32 +216,19 @@ class Browser:
         self, info: QueueInfo, partition: Partition, dead: Detail
     ) -> AsyncGenerator[tuple[Position, Peeked | None]]:
         """Those of a range's messages that are still dead letters, and can be decoded."""
-        start = dead.start
-        while start < dead.stop:
-            yield Position(partition, start), None
-            request = ops.DEAD_LETTERS(
-                name=self._queue,
-                subscription=self._subscription,
-                partition=partition,
-                after_offset=start - 1 if start else None,
-                limit=min(dead.stop - start, _SLICE_MESSAGES),
+        while dead.start < dead.stop:
+            yield Position(partition, dead.start), None
+            letters = await first_letters(
+                self._router, self._queue, self._subscription, partition, dead, self._seconds
             )
-            reply = await self._router.call(request.without_nulls(), self._seconds)
-            letters = [each for each in reply["letters"] if each["offset"] < dead.stop]
             if not letters:
                 return
-            for letter in letters:
-                offset = letter["offset"]
-                base_offset = Offset(offset - letter["position"])
-                stored = StoredBatch(
-                    partition, base_offset, Micros(letter["died_at"]), letter["batch"]
-                )
-                part = dead._replace(start=offset, stop=offset + 1)
+            for stored, part in letters:
                 [(_, messages)] = unpack(self._client, info, stored, [part])
                 for message in messages or ():
-                    yield Position(partition, offset), self._peeked(message, part)
+                    yield Position(partition, part.start), self._peeked(message, part)
                 self._bytes += len(stored.data)
-                start = offset + 1
+                dead = dead._replace(start=part.stop)
 
     async def _read(
         self, info: QueueInfo, partition: Partition, ranges: Iterable[Detail]

@@ -17,18 +17,20 @@ from raftq.client.message import BaseMessage, Source, messages_of
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.outgoing import SentBatch, stored_batch
 from raftq.client.producing.receipts import Receipt, receipt_at
-from raftq.client.reading.absent import NO_OFFSETS, Absent
+from raftq.client.reading.absent import NO_OFFSETS, Absent, OffsetSet, united
 from raftq.client.reading.partition import reader_target
 from raftq.client.reading.requests import QueueReads
 from raftq.client.results import DEFAULT_SUBSCRIPTION, Attempt
 from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.routing import Router
 from raftq.errors import AccessDenied, ProtocolError, QueueNotFound, UnsupportedVersion
-from raftq.ids import Offset, Partition
+from raftq.ids import Micros, Offset, Partition
 from raftq.limits import KIB
 from raftq.wire import operations as ops
 from raftq.wire.reading import StoredBatch
 
 _READ_BYTES: Final = 256 * KIB
+_PAGE_LETTERS: Final = 500
 _NEARBY_OFFSETS: Final = 100
 """A message with no other this close is read alone, so that scattered ones do not cost the whole log."""
 
@@ -99,6 +101,16 @@ class HeldMessages:
         )
         return Detail(*reply["ranges"][0], attempts)
 
+    async def dead_at(self, partition: int, offset: int) -> Held | None:
+        """The message at a position if it is a dead letter, even one that a read leaves out."""
+        found: list[Held] = []
+        if partition < self.partitions:
+            detail = await self.detail_at(partition, offset)
+            if detail.state == "dead":
+                async for step in self.read(partition, [detail]):
+                    found += step.found
+        return found[0] if found else None
+
     async def walk(
         self, partition: int, offsets: range, *, tried: str | None, keeps: Callable[[Detail], bool]
     ) -> AsyncGenerator[Step]:
@@ -112,8 +124,9 @@ class HeldMessages:
             yield Step([], start)
 
     async def read(self, partition: int, rows: list[Detail]) -> AsyncGenerator[Step]:
-        """Those of these messages that the log still has."""
+        """Those of these messages that the log still has, or that are dead letters, by offset."""
         pending = deque(rows)
+        dead = deque(each for each in rows if each.state == "dead")
         decrypt = await self._reads.opener() if rows else None
         while pending:
             first = pending[0]
@@ -124,19 +137,43 @@ class HeldMessages:
             )
             absent = Absent.of_reply(reply, NO_OFFSETS)  # No subscription holds a skipped one.
             found: list[Held | None] = []
+            present: list[tuple[int, int]] = []
             stop = max(first.start, reply.first_offset)
             for stored in reply.batches:
                 stop = stored.base_offset + read_header(stored.data).count
                 parts = take_stored(pending, stored, absent)
+                present += [(each.start, each.stop) for each in parts]
                 found += self._unpack(stored, parts, decrypt)
             stop = absent.offsets().first_from(stop)
             if stop <= first.start:  # The log has nothing of this row.
                 stop = first.stop
             take_below(pending, stop)
-            readable = [each for each in found if each is not None]
+            readable = deque(each for each in found if each is not None)
+            unreadable = len(found) - len(readable)
+            for missed in without(united(present), take_below(dead, stop)):
+                earlier = []
+                while readable and readable[0].message.offset < missed.start:
+                    earlier.append(readable.popleft())
+                yield Step(earlier, missed.start)
+                async for step in self._letters(Partition(partition), missed, decrypt):
+                    yield step
             # A read can go beyond the page, whose successor may want those messages.
-            yield Step(readable, min(stop, rows[-1].stop), len(found) - len(readable))
+            yield Step(list(readable), min(stop, rows[-1].stop), unreadable)
             await asyncio.sleep(0)
+
+    async def _letters(
+        self, partition: Partition, dead: Detail, decrypt: Open | None
+    ) -> AsyncGenerator[Step]:
+        while letters := await first_letters(
+            self._router, self.name, DEFAULT_SUBSCRIPTION, partition, dead, self._client.timeout
+        ):
+            found: list[Held | None] = []
+            for stored, part in letters:
+                found += self._unpack(stored, [part], decrypt)
+                dead = dead._replace(start=part.stop)
+            # A letter is cut out of its batch, so its checksum would not match the stored one.
+            readable = [each._replace(batch=None) for each in found if each is not None]
+            yield Step(readable, dead.start, len(found) - len(readable))
 
     def _unpack(
         self, stored: StoredBatch, parts: list[Detail], decrypt: Open | None
@@ -233,6 +270,40 @@ def details_in(reply: ops.MessageStates) -> list[Detail]:
     ]
 
 
+async def first_letters(
+    router: Router,
+    queue: str,
+    subscription: str,
+    partition: Partition,
+    dead: Detail,
+    seconds: float,
+) -> list[tuple[StoredBatch, Detail]]:
+    """The first page of a range's messages that are still dead letters, each with a batch that has it.
+
+    A dead letter outlasts a log's retention and the removal of its key, but a read leaves it out.
+    Without this request, a search would miss a letter that can still be redriven.
+    """
+    if dead.start >= dead.stop:
+        return []
+    request = ops.DEAD_LETTERS(
+        name=queue,
+        subscription=subscription,
+        partition=partition,
+        after_offset=dead.start - 1 if dead.start else None,
+        limit=min(dead.stop - dead.start, _PAGE_LETTERS),
+    )
+    reply = await router.call(request.without_nulls(), seconds)
+    letters = []
+    for letter in reply["letters"]:
+        offset, data = letter["offset"], letter["batch"]
+        if offset < dead.stop:
+            # The reply lacks the time at which the message was stored. The sender's is the closest.
+            stored_at = Micros(max(min(read_header(data).base_time, letter["died_at"]), 0))
+            stored = StoredBatch(partition, Offset(offset - letter["position"]), stored_at, data)
+            letters.append((stored, dead._replace(start=offset, stop=offset + 1)))
+    return letters
+
+
 def unpack(
     client: AsyncClient, info: QueueInfo, stored: StoredBatch, parts: list[Detail]
 ) -> Iterator[tuple[Detail, list[BaseMessage] | None]]:
@@ -252,9 +323,9 @@ def unpack(
             yield part, messages
 
 
-def without(absent: Absent, rows: Iterable[Detail]) -> Iterator[Detail]:
+def without(offsets: Absent | OffsetSet, rows: Iterable[Detail]) -> Iterator[Detail]:
     for row in rows:
-        for part in absent.around(range(row.start, row.stop)):
+        for part in offsets.around(range(row.start, row.stop)):
             yield row._replace(start=part.start, stop=part.stop)
 
 
