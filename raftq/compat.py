@@ -12,6 +12,7 @@ from types import ModuleType
 from typing import Final
 
 MOVED: Final = {
+    "raftq.archive.version_1": "raftq.archive.compat",
     "raftq.bench.processes": "raftq.launcher.processes",
     "raftq.client.acks": "raftq.client.consuming.acks",
     "raftq.client.admin": "raftq.client.administration.queues",
@@ -66,6 +67,7 @@ MOVED: Final = {
     "raftq.jobs.ids": "raftq.calls.ids",
     "raftq.past.replay": "raftq.log_replay",
     "raftq.pending": "raftq.pending_connections",
+    "raftq.queue.moving.unfolding": "raftq.queue.moving.compat",
     "raftq.queue.queries": "raftq.queue.administration.queries",
     "raftq.queue.spans": "raftq.queue.structures.spans",
     "raftq.spark.archives.audit": "raftq.spark.audits.archives.audit",
@@ -74,6 +76,7 @@ MOVED: Final = {
     "raftq.spark.archives.expectations": "raftq.spark.audits.archives.expectations",
     "raftq.spark.archives.parts": "raftq.spark.audits.archives.parts",
     "raftq.spark.archives.results": "raftq.spark.audits.archives.results",
+    "raftq.spark.logs.removed": "raftq.spark.logs.absent",
     "raftq.spark.pipeline.client": "raftq.spark.client",
     "raftq.spark.pipeline.connection": "raftq.spark.connection",
     "raftq.spark.pipeline.recordings.archive": "raftq.spark.pipeline.recordings.export_files",

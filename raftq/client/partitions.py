@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftq.batch import EncodedHeaders, encode, read_header
 from raftq.client.client import AsyncClient
@@ -151,8 +151,7 @@ class PartitionClient(AsyncClient):
                 if stretch.batches:
                     yield list(stretch.batches)
 
-    if not TYPE_CHECKING:  # Released programs may use these names, but new code must not.
-        batches = responses = raw_batches
+    batches = responses = raw_batches  # The released names, which hide that the batches are raw.
 
     def stretches(
         self, queue: QueueInfo, partition: int, offsets: range, *, narrow: Narrow | None = None

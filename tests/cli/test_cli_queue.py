@@ -10,8 +10,8 @@ import pytest
 from cli_fakes import STATUS
 
 from raftq.cli.framework import connect
+from raftq.endings import DEAD_LETTER_REASONS
 from raftq.errors import Timeout
-from raftq.wire.control import REASONS
 
 
 def test_create_passes_only_what_was_given(client, objects):
@@ -259,7 +259,7 @@ def test_what_others_wrote_does_not_command_the_terminal(client, objects, run, m
 
 def test_dead_letters_are_chosen_by_the_cluster(client, run):
     shown = run("dead", "list", "--help", env={"COLUMNS": "200"}).stdout
-    assert f"{', '.join(REASONS[:-1])} or {REASONS[-1]}" in shown
+    assert f"{', '.join(DEAD_LETTER_REASONS[:-1])} or {DEAD_LETTER_REASONS[-1]}" in shown
     run("dead", "list", "orders", "--reason", "rejected", "-p", "2", "-n", "7")
     run("dead", "peek", "orders", "--partition", "1", "--offset", "17")
     chosen = {"subscription": "default", "reason": "rejected", "limit": 7, "partition": 2}

@@ -1,6 +1,5 @@
 """What `raftq.jobs` and the Django backend share.
 
-calls          another import path of `raftq.calls.format`
 task_options   a task's key, dedup id, attempts, backoff and time limits
 arguments      compares a call with its task's signature
 binding        the values that a call gives to the parameters that a template names, and their annotations
