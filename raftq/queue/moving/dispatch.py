@@ -24,7 +24,6 @@ from raftq.queue.commands.core import (
 )
 from raftq.queue.commands.forward import Forward, SetMissingTarget
 from raftq.queue.commands.holds import SetHold
-from raftq.queue.commands.item_columns import fields_of
 from raftq.queue.commands.leases import SettleLeases
 from raftq.queue.commands.move import Move, OpenGuest
 from raftq.queue.commands.offsets import Cancel, SetCursor
@@ -116,7 +115,7 @@ def settle_here(
     state: State, meta: Meta, command: Any, handler: Callable[[State, Meta, Any], Result[Any]]
 ) -> Result[Settled | PartlySettled]:
     """Apply one of the `SETTLES` to the partitions that are not in transit, and name the others."""
-    keys = ((queue, partition) for queue, partition, _, _, _, _ in fields_of(command.items))
+    keys = ((item.queue, item.partition) for item in command.items)
     away = dict.fromkeys(key for key in keys if key in state.transits)
     if not away:
         return handler(state, meta, command)
