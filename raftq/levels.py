@@ -187,3 +187,10 @@ REMOVAL: Final = Rule(6, "keep_last, forget_keys and delete_key", is_plural=True
 """A leader can remove chosen messages of a log, and forget keys. Only their use raises a group's log."""
 ERASURE: Final = Rule(6, "--erase-within")
 """A group records the period within which dead messages must leave its files. Only that raises its log."""
+
+# --- Level 7, release 0.7.0 --------------------------------------------------------------------
+
+FILTERS: Final = Rule(7, "subscription filters", is_plural=True)
+"""A subscription can take only the messages whose headers match. Only the first filter raises a group's log."""
+SUBSCRIPTION_GRANTS: Final = Rule(7, "grants on a subscription", is_plural=True)
+"""A grant can name subscriptions of a queue. Only the first such grant raises the metadata log."""
