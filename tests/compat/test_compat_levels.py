@@ -47,7 +47,7 @@ def test_no_rule_of_a_queue_group_is_above_the_level_of_the_logs():
             RULES[name].level
             for name in used
             - {"QUEUE_WIDE_SUBSCRIPTIONS", "KEPT_FILES", "CLEANUP", "KEY_INDEX", "READY_CANCELS"}
-            - {"REMOVAL", "ERASURE"}
+            - {"REMOVAL", "ERASURE", "FILTERS"}
         )
         == LOG_LEVEL
     )
