@@ -88,6 +88,9 @@ class RaftqPublisher(RaftqLink):
     def _send_one(self, body: bytes) -> Awaitable[object]:
         return self._client.send(self._queue, body)
 
+    def _send_batch(self, count: int) -> Awaitable[object]:
+        return self._client.send_many(self._queue, self._bodies[:count])
+
     def publish(self, count: int) -> None:
         self._wanted += count
         for _ in range(math.ceil(self._wanted / len(self._bodies)) - self._available):
@@ -101,7 +104,7 @@ class RaftqPublisher(RaftqLink):
             if count == 1:
                 await self._send_one(self._bodies[0])
             else:
-                await self._client.send_many(self._queue, self._bodies[:count])
+                await self._send_batch(count)
             self._available += 1
             self.acknowledged(count)
             self._available -= 1
@@ -140,8 +143,9 @@ class RaftqAppender(RaftqPublisher):
 class RaftqConsumer(RaftqLink):
     """Receives and acknowledges batches. The next receive overlaps with the last acknowledgement."""
 
-    def __init__(self, client: AsyncClient, queue: str) -> None:
+    def __init__(self, client: AsyncClient, queue: str, subscription: str = "default") -> None:
         super().__init__(client, queue)
+        self._subscription = subscription
         self._unsettled: deque[Message] = deque()
         self._room = asyncio.Event()
         self._receiving: asyncio.Task[None] | None = None
@@ -153,7 +157,10 @@ class RaftqConsumer(RaftqLink):
         while True:
             if room := RECEIVE_MESSAGES - len(self._unsettled):
                 found = await self._client.receive(
-                    self._queue, max_messages=room, wait=_RECEIVE_SECONDS
+                    self._queue,
+                    subscription=self._subscription,
+                    max_messages=room,
+                    wait=_RECEIVE_SECONDS,
                 )
                 self._unsettled += found
                 if found:

@@ -8,7 +8,7 @@ is the node that declared it, so clients connect to that node while it runs.
 import asyncio
 import os
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -84,15 +84,16 @@ class RabbitMQ(ProcessDriver):
         return next(found, None) or program(name)
 
     async def start(self, directory: Path) -> None:
-        mapper, *ports = await free_ports(1 + 2 * len(_NAMES))
-        self._ports = ports[:3]
+        mapper, *ports = await free_ports(1 + 2 * len(self.nodes))
+        self._ports = ports[: len(self.nodes)]
+        peer_ports = ports[len(self.nodes) :]
         self.children = children = Children(directory)
-        common = _common_environment(directory, mapper)
+        common = _common_environment(directory, mapper, self.nodes)
         common["PATH"] = os.pathsep.join([*map(str, self.directories()), *os.get_exec_path()])
         children.start(
             "epmd", [self._program("epmd"), "-address", HOST, "-port", str(mapper)], common
         )
-        for name, port, peers in zip(_NAMES, self._ports, ports[3:], strict=True):
+        for name, port, peers in zip(self.nodes, self._ports, peer_ports, strict=True):
             own = {
                 "RABBITMQ_NODENAME": f"{name}@localhost",
                 "RABBITMQ_NODE_IP_ADDRESS": HOST,
@@ -102,8 +103,9 @@ class RabbitMQ(ProcessDriver):
             children.start(name, [self._program("rabbitmq-server")], common | own)
         for port in self._ports:
             await children.until(partial(self._listens, port))
-        await _wait_for_all(self._program("rabbitmqctl"), common)
-        call = [self._program("erl_call"), "-address", f"{HOST}:{ports[3]}", "-R"]
+        if len(self.nodes) > 1:
+            await _wait_for_all(self._program("rabbitmqctl"), common)
+        call = [self._program("erl_call"), "-address", f"{HOST}:{peer_ports[0]}", "-R"]
         self._first = ErlangNode(call, common, directory / "data" / f"{_NAMES[0]}@localhost")
         self._queues, self._job_queues = 0, []
 
@@ -202,7 +204,7 @@ def _prefix() -> Path:
     return install_path(f"rabbitmq-{_NEW_VERSION}")
 
 
-def _common_environment(directory: Path, mapper: int) -> dict[str, str]:
+def _common_environment(directory: Path, mapper: int, nodes: Sequence[str]) -> dict[str, str]:
     """What the nodes and their tool share. The cookie is in the home directory, readable by us."""
     cookie = directory / ".erlang.cookie"
     cookie.write_text(secrets.token_hex(16), "ascii")
@@ -211,7 +213,7 @@ def _common_environment(directory: Path, mapper: int) -> dict[str, str]:
     lines = ["cluster_formation.peer_discovery_backend = classic_config"]
     lines += [
         f"cluster_formation.classic_config.nodes.{number} = {name}@localhost"
-        for number, name in enumerate(_NAMES, 1)
+        for number, name in enumerate(nodes, 1)
     ]
     (directory / "rabbitmq.conf").write_text("\n".join(lines) + "\n", "ascii")
     return {
