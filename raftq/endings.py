@@ -62,6 +62,8 @@ ACKED_LATE: Final = _add(Ending("acked_late", status="acked", drop="none"))
 """Its ack came after its lease had timed out."""
 SETTLED_BEFORE: Final = _add(Ending("settled_before", drop="none"))
 """Every other subscription had finished it before this one began."""
+FILTERED: Final = _add(Ending("filtered", drop="none", is_withdrawal=True))
+"""Its headers do not match the subscription's filter."""
 PURGED: Final = _add(Ending("purged"))
 """Its queue or its lease was purged."""
 CANCELLED: Final = _add(Ending("cancelled", drop="intended", is_withdrawal=True))

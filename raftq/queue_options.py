@@ -32,6 +32,12 @@ class SubscriptionSpec(NamedTuple):
     name: str
     expires_us: int = 0
     """It is deleted after this long without use; 0 is never."""
+    filter: str = ""
+    """The canonical text of its filter; "" is none."""
+
+    def row(self) -> list[Any]:
+        """The form to store or send. Without a filter it has the two fields that every release reads."""
+        return list(self) if self.filter else [self.name, self.expires_us]
 
 
 class Values(NamedTuple):

@@ -13,7 +13,7 @@ Rules:
 2. Reading is lazy and by range. Only a compressed batch is unpacked whole, when its messages are
    read.
 3. Brokers store and replicate a batch unchanged, and work from its header and columns. They read
-   messages only for dead letters, to re-encode a small receive from a large uncompressed batch
+   messages only for dead letters and filters, to re-encode a small receive from a large uncompressed batch
    (`Batch.cut`), and to split an old batch (`Batch.single`).
 4. This package does no I/O, and does not know what a queue does with a message.
 """
@@ -158,15 +158,18 @@ class Batch:
         keys = self._blobs("key_length", self.header.body_bytes, start, stop)
         return [key or None for key in keys]
 
+    def encoded_headers(self, start: int = 0, stop: int | None = None) -> list[bytes]:
+        skipped = self.header.body_bytes + self.header.key_bytes
+        return self._blobs("header_length", skipped, start, stop)
+
     def headers(self, start: int = 0, stop: int | None = None) -> list[dict[str, HeaderValue]]:
         """The headers of each message; messages that share them are decoded once.
 
         Raises: ProtocolError.
         """
-        skipped = self.header.body_bytes + self.header.key_bytes
         decoded: dict[bytes, dict[str, HeaderValue]] = {}
         result = []
-        for encoded in self._blobs("header_length", skipped, start, stop):
+        for encoded in self.encoded_headers(start, stop):
             known = decoded.get(encoded)
             if known is None:
                 known = decoded[encoded] = decode_headers(encoded)

@@ -70,13 +70,14 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     69 REMOVE_MESSAGES     [6] stop retaining chosen messages, for `keep_last` or `delete_key`
     70 FORGET_KEYS         [6] drop the versions of keys that have no retained message
     71 SET_ERASURE         [6] set the period within which dead messages must leave the group's files
+    72 SUBSCRIBE_FILTERED  [7] SUBSCRIBE at the latest offset, for only the messages whose headers match
 
 Rules
 -----
-1.  Session commands (5, 6, 11-17, 20-22, 27, 68) carry a session, an attachment, a command number and the lowest
+1.  Session commands (5, 6, 11-17, 20-22, 27, 68, 72) carry a session, an attachment, a command number and the lowest
     number whose reply the client still wants. A duplicate number gets the stored reply and is not applied
     again. An unknown session or an outdated attachment gets SessionExpired. Numbers may arrive in any order
-    within SESSION_REPLIES of the lowest wanted. Operators may send 5, 6, 15-17, 21, 22 and 68 with session 0,
+    within SESSION_REPLIES of the lowest wanted. Operators may send 5, 6, 15-17, 21, 22, 68 and 72 with session 0,
     which stores no replies, so a retry is applied again.
 2.  A retried receive returns the ranges that the session still holds, or runs again if it holds none.
 3.  DELIVER takes from the ready queues, rotating over the partitions. In arrival order, requeued and formerly

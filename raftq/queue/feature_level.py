@@ -15,6 +15,7 @@ from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.effects import Result
 from raftq.queue.replies import LevelActivated
 from raftq.queue.state.group import State
+from raftq.queue_options import SubscriptionSpec
 
 
 def activate(state: State, _: Meta, command: ActivateLevel) -> Result[LevelActivated]:
@@ -46,12 +47,22 @@ def concerns_expiry(header: bytes) -> bool:
     """Whether the command creates, renews or ends a subscription that expires. Raises: RaftqError."""
     if header[0] not in {layout.SUBSCRIBE, layout.ADD_PARTITION, layout.RESTART_PARTITION}:
         return layout.NEEDS.get(header[0]) is levels.QUEUE_WIDE_SUBSCRIPTIONS
+    return any(spec.expires_us for spec in _created(header))
+
+
+def concerns_filters(header: bytes) -> bool:
+    """Whether the command creates a subscription with a filter. Raises: RaftqError."""
+    kinds = {layout.SUBSCRIBE_FILTERED, layout.ADD_PARTITION, layout.RESTART_PARTITION}
+    return header[0] in kinds and any(spec.filter for spec in _created(header))
+
+
+def _created(header: bytes) -> tuple[SubscriptionSpec, ...]:
     command = decode(header)
     if isinstance(command, Subscribe):
-        return bool(command.expires_us)
+        return (command.spec,)
     partition = command.partition if isinstance(command, RestartPartition) else command
     assert isinstance(partition, Configure)
-    return any(each.expires_us for each in partition.subscriptions)
+    return partition.subscriptions
 
 
 def check_active(state: State, kind: int) -> None:

@@ -126,6 +126,7 @@ _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
 
 _NUMBERED: Final[dict[int, Callable[[State, Meta, Any], Result[StoredReply]]]] = {
     layout.SUBSCRIBE: operations.subscribe,
+    layout.SUBSCRIBE_FILTERED: operations.subscribe,
     layout.UNSUBSCRIBE: operations.unsubscribe,
     layout.ACK: settle.ack,
     layout.NACK: settle.nack,
@@ -143,6 +144,7 @@ _NUMBERED: Final[dict[int, Callable[[State, Meta, Any], Result[StoredReply]]]] =
 _WITHOUT_SESSION: Final = frozenset(
     (
         layout.SUBSCRIBE,
+        layout.SUBSCRIBE_FILTERED,
         layout.UNSUBSCRIBE,
         layout.PURGE,
         layout.REDRIVE,

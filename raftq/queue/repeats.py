@@ -10,12 +10,16 @@ from raftq.queue.state.subscription import Subscription
 def _is_done(command: Subscribe | Unsubscribe, found: Subscription | None) -> bool:
     if isinstance(command, Unsubscribe):
         return found is None
-    return found is not None and not found.is_joining
+    return found is not None and not found.is_joining and command.filter in {"", found.filter}
 
 
 def is_repeat(machine: QueueMachine, header: bytes) -> bool:
     """Whether it creates a subscription that exists, or deletes one that does not."""
-    if not header or header[0] not in {layout.SUBSCRIBE, layout.UNSUBSCRIBE}:
+    if not header or header[0] not in {
+        layout.SUBSCRIBE,
+        layout.SUBSCRIBE_FILTERED,
+        layout.UNSUBSCRIBE,
+    }:
         return False
     try:
         command = decode(header)

@@ -31,6 +31,7 @@ from raftq.errors import (
 from raftq.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, ProducerId
 from raftq.limits import MAX_ACK_RANGES, MAX_CURSORS, MAX_PRODUCERS, MAX_SUBSCRIBE_RANGES
 from raftq.machine import Applied, Meta
+from raftq.queue.administration import filter_rules
 from raftq.queue.administration.reconfigure import apply_to_backlog
 from raftq.queue.commands.core import (
     EARLIEST,
@@ -106,6 +107,8 @@ def configure(state: State, meta: Meta, command: Configure) -> Result[Configured
         return Applied(
             UnsupportedVersion("delivery limits need feature level 3; upgrade every node")
         )
+    if refusal := _filters_unsupported(state, command):
+        return Applied(refusal)
     effects: tuple[Effect, ...] = ()
     if state.was_dropped(queue, number):
         return Applied(no_partition(queue, number))
@@ -138,9 +141,17 @@ def configure(state: State, meta: Meta, command: Configure) -> Result[Configured
     return Applied(Configured(partition.version), effects)
 
 
+def _filters_unsupported(state: State, command: Configure) -> UnsupportedVersion | None:
+    if state.has(levels.FILTERS) or not any(spec.filter for spec in command.subscriptions):
+        return None
+    return UnsupportedVersion(f"{levels.FILTERS.requirement}; upgrade every node")
+
+
 def restart_partition(state: State, meta: Meta, command: RestartPartition) -> Result[Configured]:
     """Open an empty partition whose offsets and epochs are above those that it had before."""
     queue, number, version, config, _, subscriptions = command.partition
+    if refusal := _filters_unsupported(state, command.partition):
+        return Applied(refusal)
     transit = state.transits.get((queue, number))
     is_held = (queue, number) in state.partitions or (transit and transit.phase != GONE)
     if state.was_dropped(queue, number) or is_held:
@@ -247,6 +258,8 @@ def subscribe(state: State, meta: Meta, command: Subscribe) -> Result[Subscribed
     partition = state.partitions.get((command.queue, command.partition))
     if partition is None:
         return Applied(no_partition(command.queue, command.partition))
+    if command.filter and (refusal := filter_rules.refusal(partition, command)):
+        return Applied(refusal)
     name, start = command.subscription, command.start
     known = partition.subscriptions.get(name)
     if known is not None:
@@ -295,9 +308,9 @@ def subscribe(state: State, meta: Meta, command: Subscribe) -> Result[Subscribed
 def _can_join_in_steps(partition: Partition) -> bool:
     """Released versions refuse the subscription in an ordered, fair or bounded queue, and their logs must replay.
 
-    No such log has a removal. A partition with removals stays scattered, so a refusal there would be for good.
+    No such log has a removal or a filter. Those keep a partition scattered, so a refusal would be for good.
     """
-    if partition.line.removed:
+    if partition.line.removed or partition.has_filtered:
         return True
     traits = partition.traits
     return not (partition.config.is_bounded or traits.keys or traits.times)

@@ -116,7 +116,7 @@ def unsettled(partition: Partition, start: int, shared: Shared) -> dict[str, Any
         "lead": list(shared.lead),
         "holds": holds if levels.MIRROR_HOLDS.at(level) else None,
         "starts": [[each.name, each.start] for each in subscriptions],
-        "subscriptions": [[each.lowest_needed(), *each.spec] for each in subscriptions],
+        "subscriptions": [[each.lowest_needed(), *each.spec.row()] for each in subscriptions],
     }
     return page | _folded(partition, start) | _withdrawn(partition, start)
 

@@ -175,10 +175,11 @@ class Subscribe(NamedTuple):
     subscription: str
     start: str | int
     expires_us: int = 0
+    filter: str = ""
 
     @property
     def spec(self) -> SubscriptionSpec:
-        return SubscriptionSpec(self.subscription, self.expires_us)
+        return SubscriptionSpec(self.subscription, self.expires_us, self.filter)
 
 
 class Unsubscribe(NamedTuple):
@@ -257,7 +258,11 @@ def encode_add_partition(
     head = packed(
         layout.CONFIGURE_STRUCT, layout.ADD_PARTITION, FORMAT_VERSION, 0, queue, partition, version
     )
-    return head + msgspec.json.encode([config.to_map(), dict(subscriptions)])
+    settings = {
+        spec.name: [spec.expires_us, spec.filter] if spec.filter else spec.expires_us
+        for spec in subscriptions
+    }
+    return head + msgspec.json.encode([config.to_map(), settings])
 
 
 def encode_drop(
@@ -369,14 +374,16 @@ def encode_subscribe(
     subscription: str,
     start: str | int = EARLIEST,
     expires_us: int = 0,
+    filter: str = "",  # noqa: A002
 ) -> bytes:
-    """`start` is "earliest", "latest" or an offset."""
+    """`start` is "earliest", "latest" or an offset. `filter` is canonical text."""
     origins = {EARLIEST: 0, LATEST: 1}
     if isinstance(start, str) and start not in origins:
         raise InvalidArgument(f"a subscription starts at earliest, latest or an offset: {start!r}")
     origin, offset = (origins[start], 0) if isinstance(start, str) else (2, start)
     body = packed(layout.SUBSCRIBE_STRUCT, queue, partition, origin, offset, expires_us)
-    return encode_named(layout.SUBSCRIBE, by, body, subscription)
+    kind = layout.SUBSCRIBE_FILTERED if filter else layout.SUBSCRIBE
+    return encode_named(kind, by, body, subscription) + filter.encode()
 
 
 def encode_unsubscribe(

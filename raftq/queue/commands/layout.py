@@ -16,6 +16,7 @@ All little-endian. Every header begins with its kind and the format version. PUB
       an item:   queue u32 | partition u32 | name u32 | delivery u64 | start u64 | stop u64
     SUBSCRIBE    | queue u32 | partition u32 | from u8 (0 earliest, 1 latest, 2 offset) | offset u64
                  | expires after i64 | names
+    SUBSCRIBE_FILTERED  as SUBSCRIBE | the filter's canonical text
     UNSUBSCRIBE, EXPIRE_SUBSCRIPTION, PURGE, PURGE_DEAD  | queue u32 | partition u32 | names
     REDRIVE      | queue u32 | partition u32 | flags u8 (1 dry run) | limit u32 | names | ranges
       the first name is the subscription, the second, if any, the reason; a range: start u64 | stop u64
@@ -33,6 +34,7 @@ All little-endian. Every header begins with its kind and the format version. PUB
     CONFIGURE      kind, version, sealed u8, zero | queue u32 | partition u32 | config version u64 | map
       the map is one flat JSON object: configurations are rare, and JSON is easy to inspect
     ADD_PARTITION  as CONFIGURE, with the JSON array [map, {subscription: expires after}]
+      a filtered subscription has [0, canonical text] in place of its expiry
     RESTART_PARTITION  kind, version, two zeros | generation u32 | an ADD_PARTITION
     DROP           kind, version, flags u8 (1 force, 2 forward), zero | queue u32 | partition u32
     ATTACH         kind, version, two zeros | attachment u32 | session u64 | last delivery seen u64
@@ -134,6 +136,7 @@ CANCEL_READY: Final = 68
 REMOVE_MESSAGES: Final = 69
 FORGET_KEYS: Final = 70
 SET_ERASURE: Final = 71
+SUBSCRIBE_FILTERED: Final = 72
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -159,6 +162,7 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     REMOVE_MESSAGES: levels.REMOVAL,
     FORGET_KEYS: levels.REMOVAL,
     SET_ERASURE: levels.ERASURE,
+    SUBSCRIBE_FILTERED: levels.FILTERS,
 }
 """The rule that a kind of command needs, if not `levels.BASE`."""
 

@@ -12,12 +12,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import starmap
 from struct import Struct
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
 from raftq.batch import STAMP_BYTES, read_stamp
 from raftq.errors import Corrupted, InvalidArgument, ProtocolError, UnsupportedVersion
+from raftq.filters import check_filter_text
 from raftq.ids import MAX_GENERATION, Partition, ProducerId, QueueId, SessionId
 from raftq.limits import (
     DELAY_MICROS_MAX,
@@ -249,14 +250,18 @@ def _read_subscribe(header: bytes) -> core.Subscribe:
     by, (queue, partition, origin, offset, expires), (name,), end = _where(
         header, layout.SUBSCRIBE_STRUCT, 1
     )
-    check_end(header, end)
+    text = ""
+    if header[0] == layout.SUBSCRIBE_FILTERED:
+        text = check_filter_text(str(header[end:], "latin-1"))
+    else:
+        check_end(header, end)
     if not 0 <= expires <= RETENTION_MICROS_MAX:
         raise InvalidArgument(f"expires_after is 0 to {RETENTION_MICROS_MAX} us, not {expires}")
     if origin > 2 or offset > OFFSET_MAX:
         raise InvalidArgument("a subscription starts at earliest, latest or an offset")
     start = (core.EARLIEST, core.LATEST, offset)[origin]
     name = check_subscription_name(name)
-    return core.Subscribe(by, QueueId(queue), Partition(partition), name, start, expires)
+    return core.Subscribe(by, QueueId(queue), Partition(partition), name, start, expires, text)
 
 
 def _read_cancel(header: bytes) -> Cancel:
@@ -345,13 +350,23 @@ def _read_configure(header: bytes) -> core.Configure:
 def _read_add_partition(header: bytes) -> core.Configure:
     size = layout.CONFIGURE_STRUCT.size
     try:
-        config, expiry = msgspec.json.decode(header[size:], type=tuple[msgspec.Raw, dict[str, int]])
+        config, settings = msgspec.json.decode(
+            header[size:], type=tuple[msgspec.Raw, dict[str, int | tuple[Literal[0], str]]]
+        )
     except (ValueError, RecursionError) as error:
         raise ProtocolError(f"malformed ADD_PARTITION: {error}") from error
-    if not expiry or not all(0 <= micros <= DELAY_MICROS_MAX for micros in expiry.values()):
+    specs = tuple(starmap(_spec, settings.items()))
+    if not specs or not all(0 <= spec.expires_us <= DELAY_MICROS_MAX for spec in specs):
         raise ProtocolError("ADD_PARTITION needs subscriptions with valid expiry times")
     command = _read_configure(header[:size] + bytes(config))
-    return command._replace(subscriptions=tuple(starmap(SubscriptionSpec, expiry.items())))
+    return command._replace(subscriptions=specs)
+
+
+def _spec(name: str, settings: int | tuple[int, str]) -> SubscriptionSpec:
+    if isinstance(settings, int):
+        return SubscriptionSpec(name, settings)
+    expires_us, text = settings
+    return SubscriptionSpec(name, expires_us, check_filter_text(text))
 
 
 def _read_restart_partition(header: bytes) -> RestartPartition:
@@ -416,6 +431,7 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.RESTART_PARTITION: _read_restart_partition,
     layout.DROP: _read_drop,
     layout.SUBSCRIBE: _read_subscribe,
+    layout.SUBSCRIBE_FILTERED: _read_subscribe,
     layout.UNSUBSCRIBE: _on_one(core.Unsubscribe),
     layout.EXPIRE_SUBSCRIPTION: _on_one(partial(core.Unsubscribe, has_expired=True)),
     layout.RENEW_SUBSCRIPTION: _read_renew,

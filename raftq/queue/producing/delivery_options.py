@@ -27,6 +27,7 @@ from raftq.machine import NO_LEAD, Lead
 from raftq.queue.config import BY_TIME, QueueConfig
 from raftq.queue.consuming.requeueing import dead_letter, expire
 from raftq.queue.effects import Effect
+from raftq.queue.producing import filtering
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.structures.ranges import union
@@ -63,7 +64,7 @@ def check_options(header: Header, config: QueueConfig) -> InvalidArgument | None
 
 def apply_options(
     state: State, partition: Partition, header: Header, body: Buffer, base: int, now: int
-) -> tuple[tuple[tuple[int, int], ...], dict[Effect, None]]:
+) -> tuple[tuple[tuple[int, int], ...], tuple[Effect, ...]]:
     """Enqueue a new batch; return (position, offset of the original) of each duplicate, and the effects."""
     end, clock = base + header.count, _Clock(now, state.shared.lead, header.base_time)
     late = _note_traits(partition, header, body, base, clock)
@@ -92,6 +93,10 @@ def apply_options(
             repeated = tuple(sorted(({n: base + n for n in marked} | dict(repeated)).items()))
         for position, _ in repeated:
             partition.line.annul(base + position, base + position + 1)
+    available = partition.available
+    if partition.filters.matcher is not None:
+        masks = filtering.masks_of(partition, header, body)
+        available = filtering.discard_unwanted(partition, masks, base, dict(repeated))
     effects: dict[Effect, None] = {}
     for subscription in partition.subscriptions.values():
         for position, _ in repeated:
@@ -107,7 +112,7 @@ def apply_options(
                 effects |= dict.fromkeys(expire(partition, subscription, span, now))
         for start, stop in list(subscription.finished.missing(base, end)):
             partition.enqueue(subscription, start, stop)
-    return repeated, effects
+    return repeated, (*available, *effects)
 
 
 def _stale(

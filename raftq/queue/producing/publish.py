@@ -119,19 +119,21 @@ def publish(state: State, meta: Meta, stamp_header: bytes, body: Buffer) -> Resu
         producer.published(batch, header.epoch, now, header.max_time)
     effects: tuple[Effect, ...] = partition.available
     repeated: tuple[tuple[int, int], ...] = ()
-    if partition.is_plain and not delivery_options.has_options(header):
+    is_filtered = partition.filters.matcher is not None
+    if partition.is_plain and not is_filtered and not delivery_options.has_options(header):
         for subscription in partition.subscriptions.values():
             subscription.ready_queue.publish(base_offset, base_offset + count)
     else:
-        repeated, dead_lettered = delivery_options.apply_options(
+        repeated, effects = delivery_options.apply_options(
             state, partition, header, body, base_offset, now
         )
-        effects = (*effects, *dead_lettered)
     if partition.versions is not None and (hashes := column(body, header, "key_hash")):
         partition.versions.publish(hashes, base_offset, dict(repeated))
         state.apply_cost += count // 4
     if config.overflow != REJECT and eviction.is_over(partition):
         effects = (*effects, *overflow.make_room(state, partition, now, excess))
+    if is_filtered:
+        partition.trim()
     return Applied(Published(base_offset, count, False, repeated), effects)
 
 

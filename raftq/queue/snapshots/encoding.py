@@ -36,6 +36,7 @@ from raftq.queue.snapshots.chunks import FRAME, Captured, read_item
 from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.state import empties
 from raftq.queue.state.backlog import Backlog
+from raftq.queue.state.filters import Filters
 from raftq.queue.state.group import Item, Shared, State
 from raftq.queue.state.offset_line import OffsetLine
 from raftq.queue.state.origins import Origins
@@ -90,6 +91,7 @@ DERIVED: Final[dict[type, set[str]]] = {
     OffsetLine: {"_sizes"},
     Backlog: {"_laggards", "_sizes", "_subscriptions", "unevictable"},
     Timers: set(),
+    Filters: {"matcher"},
     Producer: set(),
     Evicted: set(),
     Origins: set(),
@@ -245,7 +247,7 @@ def _standby(standby: Standby) -> list[Any]:
 
     return [
         standby.source_queue,
-        standby.subscriptions,
+        [spec.row() for spec in standby.subscriptions],
         standby.committed,
         standby.last_batch,
         list(map(generation, standby.saved)),
@@ -342,7 +344,7 @@ def _read_standby(values: Any) -> Standby:
         return found
 
     source_queue, subscriptions, committed, last_batch, saved, incoming = values
-    standby = Standby(source_queue, list(map(SubscriptionSpec._make, subscriptions)))
+    standby = Standby(source_queue, [SubscriptionSpec(*row) for row in subscriptions])
     standby.committed, standby.last_batch = committed, tuple(last_batch)
     standby.saved = list(map(generation, saved))
     standby.incoming = incoming and generation(incoming)

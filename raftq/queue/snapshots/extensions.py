@@ -101,6 +101,10 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
     ),
     "arrival": attribute("arrival"),
     "fair": attribute("is_fair"),
+    "filters": SnapshotField(
+        lambda partition: partition.has_filtered and partition.filters.encoded(),
+        lambda partition, values: partition.own_filters().restore(values),
+    ),
     "is_folded": attribute("line.is_folded"),
     "folded": _ranges("line.folded"),
     "lost": _ranges("line.lost"),
@@ -140,6 +144,9 @@ TRANSIT: Final = {
 }
 
 SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
+    "filter": attribute("filter", default=""),
+    "filtered_from": attribute("filtered_from"),
+    "filtered_forgotten": attribute("filtered_forgotten"),
     "folded": _ranges("folded"),
     "sweep_at": attribute("sweep_at"),
     "throttle": SnapshotField(

@@ -109,12 +109,16 @@ class Backlog:
     def finish_all(self, subscription: Subscription, starts: list[int], stops: list[int]) -> int:
         """`finish` for many disjoint ranges, in any order; returns the number of their messages."""
         starts, stops = sorted(starts), sorted(stops)
-        messages = sum(stops) - sum(starts)
         if len(self._subscriptions) > 1:
             for start, stop in zip(starts, stops, strict=True):
                 self.finish(subscription, start, stop)
-            return messages
+            return sum(stops) - sum(starts)
         subscription.finished.add_all(starts, stops)
+        return self.uncount(starts, stops)
+
+    def uncount(self, starts: list[int], stops: list[int]) -> int:
+        """Uncount ascending ranges that every subscription has just finished; return their messages."""
+        messages = sum(stops) - sum(starts)
         self.messages -= messages
         self.message_bytes -= self._sizes.total_sorted(starts, stops)
         return messages

@@ -1,8 +1,9 @@
-"""One partition: its options, producers and subscriptions, and three parts that own their state.
+"""One partition: its options, producers and subscriptions, and four parts that own their state.
 
 - `OffsetLine` knows which messages are still there.
 - `Backlog` knows which of them count against the limits. Admission enforces those; a partition rejects nothing.
 - `Timers` knows when they become due or expire.
+- `Filters` knows which subscriptions want a new one.
 
 The methods here need several parts. Above all, a body is needed while a log retains it, or a subscription
 has its message unfinished or dead. The rest (`gone`) may already have left the disk, so it is never delivered
@@ -30,6 +31,7 @@ from raftq.queue.ordering.traits import Traits
 from raftq.queue.state import empties
 from raftq.queue.state.backlog import Backlog
 from raftq.queue.state.dedup import DedupIndex
+from raftq.queue.state.filters import NO_FILTERS, Filters
 from raftq.queue.state.key_versions import KeyVersions
 from raftq.queue.state.offset_line import OffsetLine
 from raftq.queue.state.origins import NO_ORIGINS, Origins
@@ -68,6 +70,7 @@ class Partition:
         "epoch",
         "evicted",
         "examined_to",
+        "filters",
         "folding",
         "holds",
         "is_fair",
@@ -126,6 +129,7 @@ class Partition:
         self.subscriptions: dict[str, Subscription] = {}
         self.available: tuple[Available, ...] = ()
         """The effects of a publish: one for each subscription."""
+        self.filters = NO_FILTERS
         self.cursors: dict[str, int] = {}
         """The offsets of readers' cursors, by name."""
         self.holds: dict[str, tuple[int, str]] = {}
@@ -239,7 +243,19 @@ class Partition:
             (self.is_plain or (traits.keys is None and traits.times is None))
             and not (self.is_fair or config.is_sqs or config.max_bytes or config.index_keys)
             and config.overflow == REJECT
+            and self.filters.matcher is None
         )
+
+    @property
+    def has_filtered(self) -> bool:
+        """Whether it has ever had a filtered subscription. Its state then needs `levels.FILTERS`."""
+        return self.filters is not NO_FILTERS
+
+    def own_filters(self) -> Filters:
+        """`filters`, for a change. From now on the partition `has_filtered`."""
+        if not self.has_filtered:
+            self.filters = Filters()
+        return self.filters
 
     @property
     def needs_level_5(self) -> bool:
@@ -500,12 +516,16 @@ class Partition:
         """Register a restored or new subscription."""
         self.subscriptions[subscription.name] = subscription
         subscription.limit(self.limits)
+        if subscription.filter or self.has_filtered:
+            self.own_filters().note_created(subscription.name)
         self._note_subscriptions()
 
     def remove(self, subscription: Subscription) -> None:
         """Remove a subscription and uncount what only it needed. The caller has ended its deliveries."""
         self.backlog.leave(subscription)
         del self.subscriptions[subscription.name]
+        if subscription.filter:
+            self.filters.note_deleted(subscription.name)
         self.record("unsubscribed", subscription, 0, 0)
         self._note_subscriptions()
         self.trim()
@@ -520,6 +540,8 @@ class Partition:
     def _note_subscriptions(self) -> None:
         self.available = tuple(each.available[0] for each in self.subscriptions.values())
         self.backlog.forget_laggards()
+        if self.has_filtered:
+            self.filters.follow(self.subscriptions.values())
 
     @property
     def skips_retries(self) -> bool:

@@ -44,6 +44,9 @@ class Subscription:
         "discarded",
         "discarded_ranges",
         "expires_us",
+        "filter",
+        "filtered_forgotten",
+        "filtered_from",
         "finished",
         "folded",
         "in_flight",
@@ -70,6 +73,12 @@ class Subscription:
         self.start = start
         self.expires_us = 0
         """The subscription is deleted after this long without use; 0 is never."""
+        self.filter = ""
+        """The canonical text of its filter; "" is none."""
+        self.filtered_from = 0
+        """Below this offset, filtered messages can no longer be told from settled ones."""
+        self.filtered_forgotten = 0
+        """The number of filtered messages below it that `released` does not count yet."""
         self.used = 0
         """The log time of the last delivery or renewal, or of its creation."""
         self.check_at = 0
@@ -112,7 +121,7 @@ class Subscription:
 
     @property
     def spec(self) -> SubscriptionSpec:
-        return SubscriptionSpec(self.name, self.expires_us)
+        return SubscriptionSpec(self.name, self.expires_us, self.filter)
 
     @classmethod
     def of(
@@ -121,6 +130,7 @@ class Subscription:
         """A new one with these settings."""
         subscription = cls(queue, spec.name, start, shares=shares)
         subscription.expires_us = spec.expires_us
+        subscription.filter = spec.filter
         return subscription
 
     @property

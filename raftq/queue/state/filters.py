@@ -1,0 +1,55 @@
+"""What a partition knows about its filtered subscriptions, present and deleted."""
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from raftq.queue.state.batch_matcher import BatchMatcher
+from raftq.queue.state.subscription import Subscription
+
+MAX_DELETED_NAMES: Final = 256
+
+
+class Filters:
+    """The record of one partition. Until its first filter, a partition has `NO_FILTERS`."""
+
+    __slots__ = ("deleted", "matcher", "needs_subscribe", "unmatched")
+
+    def __init__(self) -> None:
+        self.matcher: BatchMatcher | None = None
+        """Bit i of its masks is the partition's subscription i. None if none has a filter. Derived."""
+        self.unmatched = 0
+        """The number of messages that no subscription wanted."""
+        self.deleted: list[str] = []
+        """The names of deleted filtered subscriptions, oldest first."""
+        self.needs_subscribe = False
+        """Whether `deleted` has overflowed, so that any name may have had a filter."""
+
+    def was_filtered(self, name: str) -> bool:
+        """Whether a receive must not create this subscription, because it would lose its filter."""
+        return self.needs_subscribe or name in self.deleted
+
+    def note_created(self, name: str) -> None:
+        if name in self.deleted:
+            self.deleted.remove(name)
+
+    def note_deleted(self, name: str) -> None:
+        self.deleted.append(name)
+        if len(self.deleted) > MAX_DELETED_NAMES:
+            del self.deleted[0]
+            self.needs_subscribe = True
+
+    def follow(self, subscriptions: Iterable[Subscription]) -> None:
+        """Call it when a subscription is added or removed."""
+        texts = [each.filter for each in subscriptions]
+        self.matcher = BatchMatcher(texts) if any(texts) else None
+
+    def encoded(self) -> list[Any]:
+        return [self.unmatched, self.deleted.copy(), self.needs_subscribe]
+
+    def restore(self, values: list[Any]) -> None:
+        self.unmatched, deleted, self.needs_subscribe = values
+        self.deleted = list(deleted)
+
+
+NO_FILTERS: Final = Filters()
+"""It is shared, and never changes. Call `Partition.own_filters` before a change."""
