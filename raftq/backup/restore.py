@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, cast
 
+from raftq import levels
 from raftq.backup import users
 from raftq.backup.cluster import ClusterRequests, Progress, no_progress
 from raftq.backup.credentials import Passphrases, read_users
@@ -29,6 +30,7 @@ from raftq.errors import (
     QueueNotEmpty,
     QueueNotFound,
     Timeout,
+    UnsupportedVersion,
 )
 from raftq.partition_copy import PartitionCopy, copy_partitions
 from raftq.queue_options import LINK_OPTIONS, exported_options
@@ -105,7 +107,8 @@ async def restore(
     targets = await run.plan(skip_existing=skip_existing)
     read = partial(read_users, needs_users=is_whole and with_users)
     saved_users = await offload(read, repository, manifest, passphrase)
-    await verify_queues(repository, manifest, [each.saved for each in targets], progress)
+    filtered = await verify_queues(repository, manifest, [each.saved for each in targets], progress)
+    await _check_filters(client, filtered)
     await run.create(targets)
     if with_users and catalog["is_secured"]:
         created = {each.saved.name: each.name for each in targets}
@@ -118,6 +121,15 @@ async def restore(
         if manifest.credentials == "omitted":
             run.result.warnings.append("the backup was made with --no-users, so it has no users")
     return run.result
+
+
+async def _check_filters(client: AsyncClient, filtered: set[str]) -> None:
+    """Refuse queues with filters below their level. Their import would, but only after all queues exist."""
+    if filtered and not levels.FILTERS.at((await client.status())["feature_level"]):
+        raise UnsupportedVersion(
+            f"queue {min(filtered)!r} cannot be restored here, because {levels.FILTERS.requirement}; "
+            "upgrade the cluster, or restore only other queues"
+        )
 
 
 def _lacks_only_letters(manifest: Manifest, queue: SavedQueue) -> bool:

@@ -5,6 +5,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from raftq import levels
 from raftq.backup.cluster import Progress, no_progress
 from raftq.backup.manifest import Manifest, Piece, SavedPartition, SavedQueue
 from raftq.backup.repository import Repository
@@ -13,7 +14,7 @@ from raftq.env import loop
 from raftq.env.offload import set_threads
 from raftq.errors import Corrupted, RaftqError
 from raftq.ids import Partition
-from raftq.queue.moving import backups
+from raftq.queue.moving import backups, state_stream
 from raftq.queue.moving.pieces import ranges_of
 from raftq.queue.structures.ranges import RangeSet
 
@@ -59,14 +60,18 @@ def verify(repository: Repository, manifest: Manifest, progress: Progress = no_p
 
 async def verify_queues(
     repository: Repository, manifest: Manifest, queues: Sequence[SavedQueue], progress: Progress
-) -> None:
+) -> set[str]:
     """Read everything that a restore of the queues would read. It writes nothing.
+
+    Returns the names of the queues that have had a subscription with a filter.
 
     Raises: Corrupted, UnsupportedVersion, and what the store raises.
     """
-    checks = _checks(repository, manifest, queues)
+    filtered: set[str] = set()
+    checks = _checks(repository, manifest, queues, on_filtered=filtered.add)
     if failures := await _failures(checks, progress, stops_early=True):
         raise _damage(manifest, failures, "`raftq backup create --full`")
+    return filtered
 
 
 def _damage(manifest: Manifest, failures: list[tuple[_Check, Corrupted]], remedy: str) -> Corrupted:
@@ -109,8 +114,18 @@ async def _failures(
 
 
 def _checks(
-    repository: Repository, manifest: Manifest, queues: Sequence[SavedQueue]
+    repository: Repository,
+    manifest: Manifest,
+    queues: Sequence[SavedQueue],
+    on_filtered: Callable[[str], None] = lambda _: None,
 ) -> list[_Check]:
+    def check_state(queue: SavedQueue, number: int) -> None:
+        saved = queue.partitions[number]
+        parts = [repository.get(digest) for digest in saved.state]
+        if levels.FILTERS.at(state_stream.needed_level(parts)):
+            on_filtered(queue.name)
+        importable_parts(parts, (queue.id, number), saved)
+
     found = [_Check("its users", [manifest.users], 0, 0, partial(repository.get, manifest.users))]
     for queue in queues:
         for number, saved in enumerate(queue.partitions):
@@ -119,10 +134,8 @@ def _checks(
                 run = partial(_check_piece, repository, piece, Partition(number), stop)
                 found.append(_Check(where, [piece.digest], piece.size, piece.size, run))
                 stop = piece.stop
-            size, load = (
-                saved.state_bytes,
-                partial(importable, repository, (queue.id, number), saved),
-            )
+            size = saved.state_bytes
+            load = partial(check_state, queue, number)
             found.append(_Check(where, saved.state, size, size * _STATE_EXPANSION, load))
     return found
 

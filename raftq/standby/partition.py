@@ -136,8 +136,8 @@ class FollowedPartition:
         return reply
 
     def _check_level(self, needed: int) -> None:
-        """A queue can opt in to removal at any time. That must not stop the other queues' standbys."""
-        if not levels.REMOVAL.at(self._target_level) and levels.REMOVAL.at(needed):
+        """A queue can opt in to removal or filters at any time. That must not stop the other standbys."""
+        if levels.REMOVAL.at(needed) and needed > self._target_level:
             raise CannotFollow(f"it needs feature level {needed}; upgrade the standby's cluster")
 
     def _known_term(self) -> int | None:
@@ -159,7 +159,7 @@ class FollowedPartition:
         is_at_start = first.base_offset == offset
         if is_at_start and header.checksum == checksum:
             return True
-        # Only a partition that has opted in has the first message of a batch as a single.
+        # Only a partition that has opted in to level 6 or higher has the first message of a batch as a single.
         may_be_single = first.base_offset > offset or levels.REMOVAL.at(reply.get("level", 0))
         if not may_be_single:
             return False

@@ -36,13 +36,14 @@ class _UnfoldedTraits(Traits):
 
 
 def can_unfold(partition: Partition) -> bool:
-    """Whether it is folded, and needs level 5 or 6 for nothing else.
+    """Whether it is folded, and needs level 5 or higher for nothing else.
 
     Below that level, a copy has no versions of keys, and must have every message that a log retains.
     """
     return (
         partition.line.is_folded
         and not partition.is_opted_in
+        and not partition.has_filtered
         and not partition.config.index_keys
         and all(partition.is_gone(start, stop) for start, stop in partition.line.lost)
     )

@@ -5,7 +5,8 @@
 The item has the partition and its guest sessions as snapshots store them. The version says which feature
 level a group needs to load it, so that an older release refuses the state instead of dropping part of it:
 
-    3   level 6   the partition has opted in to removal, forgetting or erasure
+    4   level 7   the partition has had a subscription with a filter
+    3   level 6   it has opted in to removal, forgetting or erasure
     2   level 5   it is folded, or has `index_keys`
     1             any other
 """
@@ -25,24 +26,36 @@ from raftq.queue.state.partition import Partition
 from raftq.queue.state.transit import Export
 
 _MAGIC: Final = b"rqps"
-_LEVELS: Final = {1: levels.BASE.level, 2: levels.KEPT_FILES.level, 3: levels.REMOVAL.level}
-"""The feature level that each version needs."""
+_RULES: Final = {1: levels.BASE, 2: levels.KEPT_FILES, 3: levels.REMOVAL, 4: levels.FILTERS}
+"""The rule that each version needs."""
 _KIND: Final = 1
 _CHECKSUM_BYTES: Final = 8
 
 
 def _version_for(partition: Partition) -> int:
+    if partition.has_filtered:
+        return 4
     if partition.is_opted_in:
         return 3
     return 2 if partition.needs_level_5 else 1
 
 
+def level_for(partition: Partition) -> int:
+    """The feature level that the partition's state needs once it is encoded."""
+    return _RULES[_version_for(partition)].level
+
+
 def needed_level(parts: Iterable[bytes]) -> int:
-    """The feature level that an encoded state needs. It is the lowest for data that `decode` refuses."""
+    """The feature level of `needed_rule`."""
+    return needed_rule(parts).level
+
+
+def needed_rule(parts: Iterable[bytes]) -> levels.Rule:
+    """The newest rule that an encoded state needs. It is `BASE` for data that `decode` refuses."""
     head = bytes(islice(chain.from_iterable(parts), len(_MAGIC) + 1))
     if head[:-1] != _MAGIC:
-        return levels.BASE.level
-    return _LEVELS.get(head[-1], levels.BASE.level)
+        return levels.BASE
+    return _RULES.get(head[-1], levels.BASE)
 
 
 def encode(export: Export) -> Iterator[bytes]:
@@ -92,7 +105,7 @@ def decode(parts: Iterable[bytes]) -> Generator[None, None, Export]:
         if reader.read(len(_MAGIC)) != _MAGIC:
             raise Corrupted("the data is not the state of a partition")
         [version] = reader.read(1)
-        if version not in _LEVELS:
+        if version not in _RULES:
             raise UnsupportedVersion(f"a partition's state has version {version}; upgrade raftq")
         values = yield from read_item(reader, *FRAME.unpack(reader.read(FRAME.size)))
         checksum = reader.read(_CHECKSUM_BYTES)

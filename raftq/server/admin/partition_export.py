@@ -116,10 +116,11 @@ class PartitionExport:
         data = pieces.encode(found, fields["start"]) if found else b""
         self._budget.spent(len(data) // _BUDGET_DIVISOR)
         reply = ops.ExportedBatches(data=data, stop=stop, end=end, log_time=group.raft.log_time())
-        if command.is_external and partition.is_opted_in:
-            reply["level"] = levels.REMOVAL.level
+        needed = state_stream.level_for(partition)
+        if command.is_external and levels.KEPT_FILES.at(needed):
+            reply["level"] = needed
         # `excusing_gaps` gives the state of a log with gaps the format of level 5.
-        elif command.is_external and (partition.needs_level_5 or _gaps(group, partition)):
+        elif command.is_external and _gaps(group, partition):
             reply["level"] = levels.KEPT_FILES.level
         return reply
 

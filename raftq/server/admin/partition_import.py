@@ -175,10 +175,9 @@ def _first_singles(
 
 async def activate_for(call: ServerCall, command: move.Move, state: list[bytes]) -> None:
     """Raise the group's level if this state needs it. If the cluster cannot, the group refuses the state."""
-    needed = state_stream.needed_level(state)
-    if not levels.KEPT_FILES.at(needed):
+    rule = state_stream.needed_rule(state)
+    if rule is levels.BASE:
         return
-    rule = levels.REMOVAL if levels.REMOVAL.at(needed) else levels.KEPT_FILES
     is_active = await activate(call, rule)
     if not is_active and not command.is_external:
         raise Busy("this node does not know the cluster's feature level yet; retry")

@@ -10,7 +10,7 @@ from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import SECOND
 from raftq.queue.commands import layout
 from raftq.queue.commands.packing import OFFSET_MAX
-from raftq.queue.moving import pieces
+from raftq.queue.moving import pieces, state_stream
 from raftq.queue.moving.backups import Captures
 from raftq.queue.replies import no_partition
 from raftq.queue.state.partition import Partition as PartitionState
@@ -202,8 +202,10 @@ class BackupCuts:
         is_followed = fields.get("known") is not None
         revisions = [self._revision(group, each) if is_followed else 0 for each in found]
         level = fields.get("level")
+        # A mirror names its standby's level, not its own, and leaves out the queues that need more.
+        if level is None or not is_followed:
+            _refuse_old_tool(call, found, level or 0)
         if level is None:
-            _refuse_opted_in(call, found)
             level = self._standby_levels.lowest(group.group) if is_followed else 0
         for at, (key, partition) in enumerate(zip(keys, found, strict=True)):
             if revisions[at] != known.get(at):
@@ -232,8 +234,7 @@ class BackupCuts:
     async def _batches(self, call: ServerCall, fields: ops.BackupBatches) -> ops.BackedUpBatches:
         await self._budget.admit(call)
         group, partition = call.group, _live(call, fields["queue"], fields["partition"])
-        if fields.get("level") is None:
-            _refuse_opted_in(call, [partition])
+        _refuse_old_tool(call, [partition], fields.get("level") or 0)
         truncated_to, end = partition.line.released, partition.next_offset
         if fields["cut"]:
             captured = _captured(self._find(group, fields), fields)
@@ -268,8 +269,9 @@ class BackupCuts:
             "term": group.raft.term,
             "audit_from": partition.line.audit_from,
         }
-        if partition.is_opted_in:
-            reply["level"] = levels.REMOVAL.level
+        needed = state_stream.level_for(partition)
+        if levels.REMOVAL.at(needed):
+            reply["level"] = needed
         return reply
 
     @serves(ops.BACKUP_STATE)
@@ -278,22 +280,27 @@ class BackupCuts:
         return {"data": data, "done": done}
 
 
-def _refuse_opted_in(call: ServerCall, partitions: list[PartitionState]) -> None:
-    """Refuse a tool from before feature level 6, which names no level, if a partition has opted in.
+def _refuse_old_tool(call: ServerCall, partitions: list[PartitionState], tool_level: int) -> None:
+    """Refuse a tool that does not know a feature to which one of the partitions has opted in.
 
-    It could not read the state. And its standby would compare a batch with the single of its first
-    message, and stop for good as diverged.
+    It could not read the state. A tool from before feature level 6 names no level, and has 0 here. Its
+    standby would also compare a batch with the single of its first message, and stop for good as diverged.
 
     Raises: UnsupportedVersion.
     """
     for partition in partitions:
-        if partition.is_opted_in:
-            record = call.metadata.queue_by_id(partition.queue)
-            name = repr(record.name) if record else partition.queue
-            raise UnsupportedVersion(
-                f"queue {name} has used keep_last, forget_keys, delete_key or --erase-within, which "
-                f"need a tool for feature level {levels.REMOVAL.level}; upgrade raftq where this command runs"
-            )
+        if partition.has_filtered and not levels.FILTERS.at(tool_level):
+            features = levels.FILTERS.subject
+        elif partition.is_opted_in and not levels.REMOVAL.at(tool_level):
+            features = "keep_last, forget_keys, delete_key or --erase-within"
+        else:
+            continue
+        record = call.metadata.queue_by_id(partition.queue)
+        name = repr(record.name) if record else partition.queue
+        raise UnsupportedVersion(
+            f"queue {name} has used {features}, which need a tool for feature level "
+            f"{state_stream.level_for(partition)}; upgrade raftq where this command runs"
+        )
 
 
 def _captured(cut: _Cut, fields: ops.OfCutPartition) -> _Captured:

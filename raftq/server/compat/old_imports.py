@@ -88,7 +88,7 @@ class OldImport:
 
 def old_import_of(group: Group, partition: Partition, *, node_level: int) -> OldImport | None:
     """The rules for a piece that goes to another cluster, or None if it needs none."""
-    if not levels.SPLIT_BATCHES.at(node_level) or partition.is_opted_in:
+    if not levels.SPLIT_BATCHES.at(node_level) or partition.is_opted_in or partition.has_filtered:
         return None
     machine = machine_of(group)
     kept = machine.kept_of(partition.queue, partition.number)

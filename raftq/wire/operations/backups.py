@@ -192,7 +192,7 @@ BACKUP_BATCHES = Operation(
 """As `export_batches`, up to the offset `stop`. With a `cut` of 0 it reads the current partition.
 Settled messages below `audit_from` are beyond their audit retention. `released` is the truncation point.
 `level` is the highest feature level that the caller knows. Without it, a partition that has opted in to removal or
-erasure is refused. For such a partition the reply has the `level` that its state needs."""
+erasure is refused, and below level 7 so is one that has had a filter. For such partitions the reply has the `level` that its state needs."""
 
 
 class BackupState(OfCutPartition):
