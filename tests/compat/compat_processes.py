@@ -88,6 +88,8 @@ class Nodes:
         self.listen = dict(zip(self.names, addresses[:count], strict=True))
         self.members = ",".join(map("=".join, zip(self.names, addresses[count:], strict=True)))
         self.url = "raftq://" + ",".join(self.listen.values())
+        self.login = ""
+        """The `user:password@` with which `status` asks."""
         self.processes = {}
 
     def __enter__(self):
@@ -117,7 +119,7 @@ class Nodes:
         """The node's own view; empty while it does not answer."""
         assert self.processes[name].poll() is None, self.log(name)
         try:
-            with raftq.Client(f"raftq://{self.listen[name]}", timeout=2) as client:
+            with raftq.Client(f"raftq://{self.login}{self.listen[name]}", timeout=2) as client:
                 status = client.status()
         except raftq.RaftqError:
             return {}
