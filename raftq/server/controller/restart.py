@@ -6,6 +6,7 @@ They open each partition empty, with the subscriptions that the queue has in oth
 
 from typing import Final
 
+from raftq import levels
 from raftq.ids import GroupId, Partition
 from raftq.limits import SECOND
 from raftq.metadata import MetadataMachine, Queue, ReplicaWork
@@ -52,7 +53,11 @@ class GroupRestarts:
         is_early = waited < self._context.host.delays.stretch(ELECTION_MICROS)
         if is_early and not all(map(found.is_led, others)):
             return None
-        headers = [encode_activate_level(machine.level)]
+        level = machine.level
+        if any(spec.filter for specs in found.subscriptions.values() for spec in specs):
+            # A filter does not raise the metadata log. Below its level, the partition would not open.
+            level = max(level, levels.FILTERS.level)
+        headers = [encode_activate_level(level)]
         for queue in queues:
             subscriptions = found.subscriptions.get(queue.queue)
             headers += [

@@ -85,7 +85,7 @@ class ReplicaSurvey:
         for node, reply in replies.items():
             found.copies.extend(Copy(node, *row) for row in reply["copies"])
             for queue, *spec in reply["subscriptions"]:
-                found.subscriptions.setdefault(queue, []).append(SubscriptionSpec._make(spec))
+                found.subscriptions.setdefault(queue, []).append(SubscriptionSpec(*spec))
         return found
 
     @serves(ops.SURVEY_REPLICAS)
@@ -101,7 +101,7 @@ class ReplicaSurvey:
         running = self._context.host.groups
         machines = [running[copy.group].machine for copy in copies if copy.leads]
         subscriptions = [
-            (queue, *spec)
+            (queue, *spec.row())
             for machine in machines
             if isinstance(machine, QueueMachine)
             for queue in fields["queues"]
