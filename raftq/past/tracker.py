@@ -20,6 +20,7 @@ from typing import Final
 
 from raftq.batch import PUBLISH, read_header, read_stamp
 from raftq.client.transport.queue_info import QueueInfo
+from raftq.endings import FILTERED
 from raftq.errors import OffsetOutOfRange
 from raftq.ids import Index, Micros, Offset, Partition, Term
 from raftq.log_replay import AppliedCommand
@@ -38,7 +39,7 @@ from raftq.past.difference import (
 from raftq.past.log_batches import stores_message
 from raftq.past.moves import Guests, Stay, Transition, Transitions, state_of
 from raftq.past.record import ReplayableRange, Start, utc
-from raftq.queue.administration.queries import READY, RELEASED, Standing, standings
+from raftq.queue.administration.queries import DISCARDED, READY, RELEASED, Standing, standings
 from raftq.queue.commands import layout
 from raftq.queue.commands.core import Ack, Extend, Nack
 from raftq.queue.commands.move import FENCE
@@ -205,6 +206,9 @@ class MessageTracker:
             # Compared with a plain ready message, one that is delayed or dead at once gets that event.
             # Compared with nothing, it would get a `subscribed` event instead.
             ready = Standing(start=self._offset, stop=self._offset + 1, state=READY)
+            # A large batch can exceed the ranges of filtered offsets that a subscription keeps.
+            for name in self._forgetful_subscriptions():
+                self._standings[name] = ready._replace(state=DISCARDED, reason=str(FILTERED))
             self._record_changes(dict.fromkeys(self._standings, ready), step)
         elif self._stores_in_partition(step.header):
             next_offset = self._machine.next_offset(self._queue, self._partition)
@@ -249,7 +253,26 @@ class MessageTracker:
             return
         before = self._standings
         self._standings = self._read_standings()
+        for name in self._forgetful_subscriptions():
+            earlier = before.get(name)
+            if earlier is None:
+                continue
+            if earlier.state in {SETTLED, DISCARDED, RELEASED}:
+                self._standings[name] = earlier
+            else:  # Only a publish filters, so a message that was wanted has been acknowledged.
+                self._standings[name] = self._standings[name]._replace(state=SETTLED)
         self._record_changes(before, step)
+
+    def _forgetful_subscriptions(self) -> list[str]:
+        """Those that no longer know whether the message was filtered or acknowledged. A replay sees which."""
+        state = self._partition_state()
+        if state is None:
+            return []
+        return [
+            name
+            for name, standing in self._standings.items()
+            if standing.state == RELEASED and self._offset < state.subscriptions[name].filtered_from
+        ]
 
     def _record_changes(self, before: dict[str, Standing], step: AppliedCommand) -> None:
         now = self._event_at(_TEMPLATE, step.meta)
