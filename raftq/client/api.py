@@ -19,6 +19,7 @@ from raftq.client.producing.receipts import Receipt
 from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven
 from raftq.client.transport.credentials import Credentials
 from raftq.client.transport.tls import Trust
+from raftq.filters import Filter
 from raftq.parsing import Duration, Size
 
 Messages = Iterable[BaseMessage] | BaseMessage
@@ -165,6 +166,7 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
         queue: str,
         *,
         subscription: str = ...,
+        filter: Filter | None = ...,  # noqa: A002
         prefetch: int | None = ...,
         prefetch_bytes: Size = ...,
         visibility_timeout: Duration | None = ...,
@@ -225,8 +227,9 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
         name: str,
         subscription: str,
         *,
-        start: Start = ...,
+        start: Start | None = ...,
         expires_after: Duration | None = ...,
+        filter: Filter | None = ...,  # noqa: A002
     ) -> None: ...
 
     async def update_labels(

@@ -47,6 +47,7 @@ from raftq.client.transport.sweeper import Sweeper
 from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
+from raftq.filters import Filter, decode_filter, encode_filter
 from raftq.ids import QueueId
 from raftq.parsing import Duration, Size, parse_duration
 from raftq.placement.partitioner import partition_for
@@ -454,6 +455,7 @@ class BaseClient(
         queue: str,
         *,
         subscription: str = DEFAULT_SUBSCRIPTION,
+        filter: Filter | None = None,  # noqa: A002
         prefetch: int | None = None,
         prefetch_bytes: Size = DEFAULT_PREFETCH_BYTES,
         visibility_timeout: Duration | None = None,
@@ -466,6 +468,8 @@ class BaseClient(
         Args:
             queue: The name of the queue.
             subscription: The subscription to consume; it is created if missing.
+            filter: The filter to create it with, as in `subscribe`. Opening the consumer raises
+                `InvalidArgument` if the subscription exists without this filter.
             prefetch: The most unacknowledged messages, 0 to 10,000. None fetches about a quarter
                 second of work ahead, up to 1,000 messages. On a queue that is fair or has delivery
                 limits, next to nothing is fetched ahead, whatever this allows.
@@ -481,10 +485,20 @@ class BaseClient(
         Raises:
             InvalidArgument: An option is out of range.
         """
+        filter_text = encode_filter(filter)
+
+        async def open_receiver(settler: Settler) -> tuple[Receiver[AnyMessage], QueueInfo]:
+            # The receiver comes first. It keeps the queue's id, so it cannot reach a later queue of
+            # this name, which would lack the filter.
+            receiver, info = await self._receiver(queue, subscription, settler, refresh=True)
+            if filter_text:
+                await self.subscribe(queue, subscription, filter=decode_filter(filter_text))
+            return receiver, info
+
         consumer = Consumer(
             self._outside,
             self._settling,
-            lambda settler: self._receiver(queue, subscription, settler, refresh=True),
+            open_receiver,
             queue=queue,
             prefetch=prefetch,
             prefetch_bytes=prefetch_bytes,

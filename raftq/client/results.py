@@ -144,7 +144,7 @@ class PartitionDescription:
     deleted_data: tuple[DeletedData, ...] | None = field(default=None, kw_only=True, compare=False)
 
 
-@added_fields("restoring_from", "is_standby", "standby_lag")
+@added_fields("restoring_from", "is_standby", "standby_lag", "filters", "unmatched")
 @dataclass(frozen=True, slots=True)
 class QueueDescription:
     """The result of `AsyncClient.describe_queue`.
@@ -153,6 +153,8 @@ class QueueDescription:
     `open_partitions` partitions; in an elastic queue that number follows the load.
     `restoring_from` is the id of a backup, until the queue's restore from it has finished.
     `standby_lag` is the age of a standby's copy in seconds; None before the first is complete.
+    `filters` has the filter of each subscription that has one. `unmatched` counts the messages that
+    no subscription got, because they matched no filter.
     """
 
     name: str
@@ -165,6 +167,13 @@ class QueueDescription:
     restoring_from: str | None = field(default=None, kw_only=True)
     is_standby: bool = field(default=False, kw_only=True)
     standby_lag: float | None = field(default=None, kw_only=True)
+    filters: Mapping[str, dict[str, list[HeaderValue]]] = field(default_factory=dict, kw_only=True)
+    unmatched: int = field(default=0, kw_only=True)
+
+    @property
+    def filter(self) -> dict[str, list[HeaderValue]] | None:
+        """The values that `subscription` accepts for each header; None if it gets every message."""
+        return self.filters.get(self.subscription)
 
     @property
     def options(self) -> QueueOptions:

@@ -30,6 +30,8 @@ from raftq.federation.producer import FederatedProducer
 from raftq.federation.queues import QueueAdministration
 from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender
 from raftq.federation.sharding import ShardAdministration
+from raftq.federation.subscriptions import refuse_filter
+from raftq.filters import Filter
 from raftq.parsing import Duration, Size
 
 
@@ -146,6 +148,7 @@ class BaseFederatedClient(
         queue: str,
         *,
         subscription: str = DEFAULT_SUBSCRIPTION,
+        filter: Filter | None = None,  # noqa: A002
         prefetch: int | None = None,
         prefetch_bytes: Size = DEFAULT_PREFETCH_BYTES,
         visibility_timeout: Duration | None = None,
@@ -153,7 +156,11 @@ class BaseFederatedClient(
         auto_ack: bool = False,
         reconnect: bool = False,
     ) -> FederatedConsumer[AnyFederated]:
-        """Iterate over the messages of all parts. The prefetch limits apply to each cluster."""
+        """Iterate over the messages of all parts. The prefetch limits apply to each cluster.
+
+        A federated queue takes no `filter`.
+        """
+        refuse_filter(filter)
         options = {
             "subscription": subscription,
             "prefetch": prefetch,

@@ -40,7 +40,8 @@ from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.clusters.tenancy import create_part
 from raftq.federation.member import MemberClient, log
 from raftq.federation.sending import moving_error
-from raftq.federation.subscriptions import PartSubscriptions, copy_subscriptions
+from raftq.federation.subscriptions import PartSubscriptions, copy_subscriptions, refuse_filter
+from raftq.filters import Filter
 from raftq.ids import QueueId
 from raftq.parsing import Duration, parse_choice
 from raftq.placement.federation import Layout, Preference, QueueRecord
@@ -461,10 +462,15 @@ class QueueAdministration:
         name: str,
         subscription: str,
         *,
-        start: Start = "earliest",
+        start: Start | None = None,
         expires_after: Duration | None = None,
+        filter: Filter | None = None,  # noqa: A002
     ) -> None:
-        """Create a subscription on every part. One that exists and never expires needs only the available parts."""
+        """Create a subscription on every part. One that exists and never expires needs only the available parts.
+
+        A federated queue takes no `filter`.
+        """
+        refuse_filter(filter)
 
         async def subscribe_part(part: MemberClient) -> None:
             await part.subscribe(name, subscription, start=start, expires_after=expires_after)

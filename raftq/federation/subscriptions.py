@@ -6,10 +6,11 @@ from typing import Final
 
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
+from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import PROBE_SECONDS, MemberClient, log
 from raftq.federation.subscription_notes import SubscriptionNote
+from raftq.filters import Filter
 from raftq.placement.federation import HOLD_PREFIX, Layout
 from raftq.queue_options import SubscriptionSpec
 from raftq.task_groups import together
@@ -18,17 +19,30 @@ from raftq.wire import operations as ops
 _CHECK_SECONDS: Final = 30.0
 
 
+def refuse_filter(filter: Filter | None) -> None:  # noqa: A002
+    """Raises: InvalidArgument if there is one. Older clients would copy it to other parts unfiltered."""
+    if filter is not None:
+        raise InvalidArgument(
+            "a federated queue cannot have a subscription with a filter; use a queue in one cluster"
+        )
+
+
 async def specs_of(member: MemberClient, queue: str, seconds: float) -> dict[str, SubscriptionSpec]:
     """The subscriptions of a part, by name. Raises: RaftqError."""
     described = await member.call_within(ops.DESCRIBE_QUEUE(name=queue, after=-1), seconds)
     return {
-        name: SubscriptionSpec(name, status.get("expires_after_us", 0))
+        name: SubscriptionSpec(name, status.get("expires_after_us", 0), status.get("filter", ""))
         for name, status in described["outlooks"].items()
     }
 
 
 async def subscribe_like(member: MemberClient, queue: str, spec: SubscriptionSpec) -> None:
     """Give a part a subscription of another. Raises: RaftqError."""
+    if spec.filter:
+        raise InvalidArgument(
+            f"subscription {spec.name!r} of queue {queue!r} has a filter, which a federation cannot "
+            "copy to another cluster; unsubscribe it first"
+        )
     await member.subscribe(queue, spec.name, expires_after=spec.expires_us / SECOND_US or None)
 
 

@@ -27,6 +27,7 @@ from raftq.client.administration.stats import (
     with_dead_letter_depth,
     with_dead_letter_links,
 )
+from raftq.client.administration.subscribing import subscribe_request
 from raftq.client.administration.unread import check_read
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
@@ -34,9 +35,7 @@ from raftq.client.options import (
     QueueOptions,
     Start,
     check_number,
-    duration_us,
     read_queue_options,
-    read_start,
 )
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
@@ -69,6 +68,7 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
+from raftq.filters import Filter, decode_filter
 from raftq.parsing import Duration
 from raftq.queue_options import OPTIONS
 from raftq.wire import operations as ops
@@ -336,6 +336,8 @@ class Administration:
             restoring_from=reply.get("restoring_from"),
             is_standby="standby_lag_us" in reply,
             standby_lag=standby_lag_of(reply),
+            filters={each: decode_filter(text) for each, text in reply.get("filters", {}).items()},
+            unmatched=sum(row.get("unmatched", 0) for page in pages for row in page["partitions"]),
         )
         # The default subscription may have been deleted; the description then still shows the
         # others.
@@ -533,8 +535,9 @@ class Administration:
         name: str,
         subscription: str,
         *,
-        start: Start = "earliest",
+        start: Start | None = None,
         expires_after: Duration | None = None,
+        filter: Filter | None = None,  # noqa: A002
     ) -> None:
         """Create a subscription in every partition, or in none. An existing one is left unchanged.
 
@@ -542,28 +545,29 @@ class Administration:
             name: The name of the queue.
             subscription: The name of the subscription.
             start: "earliest", "latest", an offset (int), or a time (an aware `datetime`, or seconds
-                since 1970 as a float).
+                since 1970 as a float). None means "earliest", or with a filter "latest".
             expires_after: Delete it once nobody has polled it, waited on it or held one of its
                 messages for this many seconds. None keeps it.
+            filter: Deliver only the messages in which each of these headers matches its value, or one
+                of a list. In text, `*` stands for one word between dots and `#` for any number.
+                It allows no other `start` than "latest", and no `expires_after`.
 
         Raises:
-            InvalidArgument: An argument is invalid.
+            InvalidArgument: An argument is invalid, or the subscription exists without this filter.
+            UnsupportedVersion: It has a filter, and the cluster is below feature level 7.
             QueueNotFound: The queue does not exist.
             NoQuorum: The subscription is new, and one of the queue's groups is down.
         """
-        check_subscription(subscription)
-        begin, now = read_start(start), self._router.outside.clock.wall()
-        if isinstance(begin, dict) and begin["time"] > now + SECOND_US:
-            raise InvalidArgument(
-                "start is in the future; use 'latest' to begin with the next message"
-            )
-        idle = (
-            None if expires_after is None else max(duration_us(expires_after, "expires_after"), 1)
+        now = self._router.outside.clock.wall()
+        request = subscribe_request(
+            name, subscription, start=start, expires_after=expires_after, filter=filter, now=now
         )
-        request = ops.SUBSCRIBE(
-            name=name, subscription=subscription, start=begin, expires_after=idle
-        )
-        await self._call(request.without_nulls())
+        try:
+            await self._call(request)
+        except InvalidArgument as error:
+            if older_nodes.lacks_field(error, "filter"):
+                raise older_nodes.too_old(levels.FILTERS.requirement) from None
+            raise
 
     async def unsubscribe(self, name: str, subscription: str) -> None:
         """Delete a subscription with its unsettled messages. Other subscriptions keep theirs.

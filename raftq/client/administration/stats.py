@@ -3,13 +3,15 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from raftq.batch import HeaderValue
 from raftq.client.compat.pickles import added_fields
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.filters import decode_filter
 from raftq.wire import operations as ops
 
 
-@added_fields("held_by", "is_unused", "retrying", "is_failing")
+@added_fields("held_by", "is_unused", "retrying", "is_failing", "filter")
 @dataclass(frozen=True, slots=True)
 class SubscriptionStats:
     """One subscription's messages by state. Rates are messages per second over about 5 seconds."""
@@ -37,6 +39,8 @@ class SubscriptionStats:
     """An estimate of the unacknowledged messages that have failed. Older nodes do not report it."""
     is_failing: bool = field(default=False, kw_only=True)
     """Whether so much is failing that `why` gives the reason "failing"."""
+    filter: dict[str, list[HeaderValue]] | None = field(default=None, kw_only=True, hash=False)
+    """The values that it accepts for each header; None if it gets every message."""
 
 
 @added_fields(
@@ -50,6 +54,7 @@ class SubscriptionStats:
     "retained_messages",
     "retained_bytes",
     "cursor_lag",
+    "unmatched",
 )
 @dataclass(frozen=True, slots=True)
 class QueueStats:
@@ -85,6 +90,8 @@ class QueueStats:
     retained_bytes: int | None = field(default=None, kw_only=True)
     cursor_lag: int | None = field(default=None, kw_only=True)
     """The retained messages that some reader's cursor has not passed."""
+    unmatched: int = field(default=0, kw_only=True)
+    """Messages that no subscription got, because they matched no filter."""
 
     @property
     def depth(self) -> int:
@@ -152,6 +159,7 @@ def queue_stats_of(row: ops.NamedSample) -> QueueStats:
         retained_messages=row["retained_messages"] if is_log else None,
         retained_bytes=row["retained_bytes"] if is_log else None,
         cursor_lag=row["cursor_lag"] if is_log else None,
+        unmatched=row.get("unmatched", 0),
     )
 
 
@@ -172,4 +180,5 @@ def _subscription_of(row: ops.SubscriptionSample) -> SubscriptionStats:
         is_unused=row.get("is_unused", False),
         retrying=row.get("retrying"),
         is_failing=row.get("is_failing", False),
+        filter=decode_filter(row["filter"]) if row.get("filter") else None,
     )

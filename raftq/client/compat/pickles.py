@@ -1,14 +1,14 @@
 """Compatibility: loads the values that earlier releases pickled."""
 
 from collections.abc import Callable
-from dataclasses import fields
+from dataclasses import MISSING, Field, fields
 from typing import Any, TypeVar
 
 Class = TypeVar("Class", bound=type)
 
 
 def added_fields(*names: str) -> Callable[[Class], Class]:
-    """Let a slotted dataclass load the pickles of releases that lacked these fields, as None.
+    """Let a slotted dataclass load the pickles of releases that lacked these fields, with their defaults.
 
     Such a pickle is a list of values without names, so give `names` in the order of their releases.
     """
@@ -17,7 +17,8 @@ def added_fields(*names: str) -> Callable[[Class], Class]:
         every = [each.name for each in fields(self)]
         lacking = names[len(names) - (len(every) - len(state)) :]
         stored = [name for name in every if name not in lacking]
-        for name, value in (dict.fromkeys(names) | dict(zip(stored, state, strict=True))).items():
+        defaults = {each.name: _default(each) for each in fields(self) if each.name in lacking}
+        for name, value in (defaults | dict(zip(stored, state, strict=True))).items():
             object.__setattr__(self, name, value)
 
     def decorate(kind: Class) -> Class:
@@ -25,3 +26,9 @@ def added_fields(*names: str) -> Callable[[Class], Class]:
         return kind
 
     return decorate
+
+
+def _default(field: Field[Any]) -> object:
+    if field.default_factory is not MISSING:
+        return field.default_factory()
+    return None if field.default is MISSING else field.default

@@ -54,6 +54,9 @@ class DescribeOperation:
             "partitions": [rows[number] for number in sorted(rows)],
             "outlooks": joined_by_name(reply["outlooks"] for reply in replies),
         }
+        for reply in replies:
+            if "filters" in reply:
+                described.setdefault("filters", {}).update(reply["filters"])
         if lag := view.standby_fields(queue, call.context.environment.clock.wall()):
             described["standby_lag_us"] = lag["standby_lag_us"]
         if backup := view.restoring_from(queue):

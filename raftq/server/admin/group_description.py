@@ -57,10 +57,14 @@ class GroupDescription:
             statuses = self._statuses(call.group, found)
         if after is not None:
             found = take_page(found, lambda each: len(each.subscriptions), PAGE_SUBSCRIPTIONS)
-        return {
+        part = {
             "partitions": self._rows(call, list(found)),
             "outlooks": {name: each for name, each in statuses.items() if only in {None, name}},
         }
+        filters = {name: each["filter"] for name, each in statuses.items() if "filter" in each}
+        if filters:
+            part["filters"] = filters
+        return part
 
     def _one_subscription(
         self, call: ServerCall, partitions: list[PartitionStats], name: str
@@ -112,6 +116,8 @@ class GroupDescription:
             if partition.config.is_log:
                 name = call.context.metadata.name_of(partition.queue) or ""
                 row["log"] = log_status(partition, name)
+            if partition.filters.unmatched:
+                row["unmatched"] = partition.filters.unmatched
             if partition.versions is not None:
                 row["keys"] = len(partition.versions)
                 row["removed"] = partition.line.removed_messages

@@ -19,9 +19,11 @@ from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import open_partition
 from raftq.server.subscriptions.coordinator import change_subscription, check_reachable
 from raftq.server.subscriptions.existing import renew_if_complete
+from raftq.server.subscriptions.filtered import canonical_filter
 from raftq.wire import operations as ops
 from raftq.wire.cursors import RESERVED_PREFIXES
 from raftq.wire.errors import NotLeader
+from raftq.wire.operations.queues import check_filtered
 from raftq.wire.reading import RANGE_BYTES, encode_ranges
 
 PAGE_REMOVED_RANGES = ops.REMOVED_OFFSETS.page_bytes // RANGE_BYTES
@@ -66,19 +68,25 @@ async def _removed_offsets(call: ServerCall, fields: ops.GetRemoved) -> ops.Remo
 
 @serves(ops.SUBSCRIBE)
 async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Empty:
-    queue, name = call.queue(fields["name"]), fields["subscription"]
+    queue = call.queue(fields["name"])
+    spec = SubscriptionSpec(fields["subscription"], fields.get("expires_after") or 0)
+    if filter_text := fields.get("filter"):
+        check_filtered(fields)
+        spec = spec._replace(filter=canonical_filter(filter_text))
+        require(call.context, levels.FILTERS, call.context.host.identity.level)
     try:
-        check_reachable(call.cluster, queue, name)
-        await _create_subscription(call, queue, fields)
+        check_reachable(call.cluster, queue, spec.name)
+        await _create_subscription(call, queue, spec, fields["start"])
     except (Busy, NoQuorum, NotLeader):
         # An application declares its subscriptions when it starts, also while a group is down.
-        if not await renew_if_complete(call, queue, name):
+        if not await renew_if_complete(call, queue, spec):
             raise
     return {}
 
 
-async def _create_subscription(call: ServerCall, queue: Queue, fields: ops.Subscribe) -> None:
-    name, start = fields["subscription"], fields["start"]
+async def _create_subscription(
+    call: ServerCall, queue: Queue, spec: SubscriptionSpec, start: str | int | dict[str, int]
+) -> None:
     starts: list[Any] = [start] * len(queue.groups)
     if isinstance(start, dict):
         # The first offset may advance before the command applies, so propose "earliest".
@@ -86,8 +94,9 @@ async def _create_subscription(call: ServerCall, queue: Queue, fields: ops.Subsc
         starts = ["earliest" if is_earliest else offset for _, offset, _, is_earliest in rows]
     elif isinstance(start, int):
         replies = await call.cluster.gather([ops.GROUP_DESCRIBE(**p) for p in by_group(queue)])
-        _check_start(queue, name, start, [row for each in replies for row in each["partitions"]])
-    spec = SubscriptionSpec(name, fields.get("expires_after") or 0)
+        _check_start(
+            queue, spec.name, start, [row for each in replies for row in each["partitions"]]
+        )
     await change_subscription(call.context, call.cluster, queue.queue, "create", spec, starts)
 
 

@@ -60,7 +60,7 @@ class QueueStatsOperation:
             if len(found) < len(ids):
                 page = [each for each in page if each.queue < ids[len(found)]]
                 cursor = page[-1].queue
-        kept = take_page(page, lambda q: len(samples[q.queue].subscriptions), PAGE_SUBSCRIPTIONS)
+        kept = take_page(page, lambda q: samples[q.queue].rows, PAGE_SUBSCRIPTIONS)
         cursor = kept[-1].queue if len(kept) < len(page) else cursor
         return {"queues": self._rows(call, kept, samples, silent), "next": cursor}
 

@@ -53,6 +53,7 @@ def subscription_statuses(
                 {
                     "now": now,
                     "expires_after_us": subscription.expires_us if subscription else 0,
+                    "filter": subscription.filter if subscription else "",
                     "waiting": waiting(group.group, stats.queue, counts.name),
                     "lease_holders": busy_clients(hosted, counts.name, activity),
                     "is_polled": activity.is_recent(stats.queue, counts.name),
@@ -102,7 +103,7 @@ def _joined(parts: list[ops.SubscriptionStatus]) -> ops.SubscriptionStatus:
     for group, session, messages, deadline in (row for part in parts for row in part["holders"]):
         known = held.setdefault((group, session), [group, session, 0, deadline])
         known[2:] = known[2] + messages, min(known[3], deadline)
-    return {
+    joined: ops.SubscriptionStatus = {
         "now": max(part["now"] for part in parts),
         "expires_after_us": max(part.get("expires_after_us", 0) for part in parts),
         # One consumer waits at every group, so these are not added up.
@@ -123,6 +124,9 @@ def _joined(parts: list[ops.SubscriptionStatus]) -> ops.SubscriptionStatus:
             "settled": sum(part["rates"]["settled"] for part in parts),
         },
     }
+    if filter_text := max(part.get("filter", "") for part in parts):
+        joined["filter"] = filter_text
+    return joined
 
 
 def _first(timestamps: Iterable[int | None]) -> int | None:

@@ -26,7 +26,7 @@ async def change_directly(
         if goal in {"create", "complete"}:
             return encode_subscribe(
                 SESSIONLESS, queue=queue.queue, partition=partition, subscription=spec.name,
-                start=change["starts"][partition], expires_us=spec.expires_us,
+                start=change["starts"][partition], expires_us=spec.expires_us, filter=spec.filter,
             )  # fmt: skip
         return encode_unsubscribe(
             SESSIONLESS, queue=queue.queue, partition=partition, subscription=spec.name,

@@ -2,7 +2,7 @@
 
 from raftq import levels
 from raftq.queue.commands import layout
-from raftq.queue.feature_level import concerns_expiry
+from raftq.queue.feature_level import concerns_expiry, concerns_filters
 from raftq.server.routing.executors import require
 from raftq.server.routing.server_call import ServerCall
 
@@ -22,9 +22,16 @@ async def activate_for_command(call: ServerCall, header: bytes) -> None:
     """Raise the group's level if this command calls for it. Raises: UnsupportedVersion, Busy."""
     if not header:
         return  # Admission refuses it.
-    if concerns_expiry(header):
+    if concerns_filters(header):
+        await _insist_on(call, levels.FILTERS)
+    elif concerns_expiry(header):
         # Without this rule each copy of a subscription expires by itself, whatever the others do.
         await activate(call, levels.QUEUE_WIDE_SUBSCRIPTIONS)
-    elif header[0] == layout.CANCEL_READY and not await activate(call, levels.READY_CANCELS):
+    elif header[0] == layout.CANCEL_READY:
+        await _insist_on(call, levels.READY_CANCELS)
+
+
+async def _insist_on(call: ServerCall, rule: levels.Rule) -> None:
+    if not await activate(call, rule):
         # This leader may hear of the agreed level later than the node that accepted the request.
-        require(call.context, levels.READY_CANCELS, call.machine.level)
+        require(call.context, rule, call.machine.level)

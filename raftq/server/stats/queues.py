@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from raftq.host import Group
 from raftq.ids import GENERATION_OFFSETS, Micros, Offset, Partition, QueueId
+from raftq.limits import KIB
 from raftq.presence import Row
 from raftq.presence.facts import CONSUMERS
 from raftq.queue.administration import backlog
@@ -50,6 +51,7 @@ class SubscriptionSample(Struct, gc=False):
     died: int = 0
     is_failing: bool = False
     """Set only in the sum over a whole queue."""
+    filter: str = ""
 
     def add(self, other: "SubscriptionSample") -> None:
         self.ready += other.ready
@@ -70,6 +72,7 @@ class SubscriptionSample(Struct, gc=False):
         self.retrying += other.retrying
         self.repeating += other.repeating
         self.died += other.died
+        self.filter = self.filter or other.filter
 
 
 class QueueSample(Struct):
@@ -90,6 +93,7 @@ class QueueSample(Struct):
     most_keys: int = 0
     """In the partition with the most."""
     keep_last_lag: int = 0
+    unmatched: int = 0
 
     def add(self, other: "QueueSample") -> None:
         self.partitions += other.partitions
@@ -104,11 +108,17 @@ class QueueSample(Struct):
         self.keys += other.keys
         self.most_keys = max(self.most_keys, other.most_keys)
         self.keep_last_lag += other.keep_last_lag
+        self.unmatched += other.unmatched
         for name, subscription in other.subscriptions.items():
             self.add_subscription(name, subscription)
 
     def add_subscription(self, name: str, sample: SubscriptionSample) -> None:
         self.subscriptions.setdefault(name, SubscriptionSample(is_unused=True)).add(sample)
+
+    @property
+    def rows(self) -> int:
+        """Its share of a page. A long filter takes the room of several subscriptions."""
+        return sum(1 + len(each.filter) // KIB for each in self.subscriptions.values())
 
     @property
     def cost(self) -> int:
@@ -117,7 +127,7 @@ class QueueSample(Struct):
             min((each.delayed + each.in_flight + each.retrying) // 4, _FAILURES_COST_MAX)
             for each in self.subscriptions.values()
         )
-        return 1 + self.partitions * len(self.subscriptions) + failures
+        return 1 + self.partitions * self.rows + failures
 
 
 def sample_queue(
@@ -138,6 +148,7 @@ def sample_queue(
         total.partitions += 1
         total.backlog_bytes += partition.backlog.message_bytes
         total.published += partition.next_offset % GENERATION_OFFSETS
+        total.unmatched += partition.filters.unmatched
         publish_rate, is_unused = 0.0, False
         if partition.config.is_log:
             log = log_status(partition, queue_name)
@@ -155,6 +166,7 @@ def sample_queue(
         for name, subscription in partition.subscriptions.items():
             sample = SubscriptionSample(*backlog.counts(subscription))
             sample.is_unused = is_unused and name == DEFAULT_SUBSCRIPTION
+            sample.filter = subscription.filter
             sample.failed_spans = subscription.failed_spans
             sample.deliverable = subscription.deliverable
             sample.limit = holding_limit(subscription, group.raft.log_time())

@@ -8,6 +8,7 @@ partition has a copy, keep them, and otherwise delete the pending ones. See deci
     upkeep        what a group's leader does for receivers and on its own: use, expiry and recovery
     coordinator   runs a change, on the leader of the queue's first partition
     existing      recognizes a complete subscription while a group is down
+    filtered      checks a requested filter
     copies        a group's part in a change
     plan          chooses the next step; pure
     pending       the cursor that marks a copy as pending

@@ -16,6 +16,8 @@ Rules:
    subscription's receives until the last group is back.
 3. The goal "complete" never creates a subscription that no partition has. Otherwise a receiver that is
    still running would bring back one that was deleted.
+4. A receive never creates a subscription whose name has had a filter. It knows no filter, so its consumer
+   would get every message.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -44,6 +46,7 @@ from raftq.server.routing.fan_out import by_group
 from raftq.server.routing.locks import Locks
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.subscriptions import plan
+from raftq.server.subscriptions.filtered import check_same_filter
 from raftq.server.subscriptions.plan import Copy, Step
 from raftq.wire import operations as ops
 from raftq.wire.errors import WIRE_ERRORS, NotLeader, WireError
@@ -59,10 +62,13 @@ async def change_subscription(
     goal: ops.SubscriptionGoal,
     spec: SubscriptionSpec,
     starts: Sequence[str | int] = (),
+    *,
+    is_implicit: bool = False,
 ) -> None:
     """Have the queue's coordinator run a change. This is the one way to create or delete a subscription.
 
     `starts` has the start of a new subscription in each partition; by default, the earliest message.
+    `is_implicit` says that no client has asked for the change by name.
 
     Raises: RaftqError.
     """
@@ -71,8 +77,10 @@ async def change_subscription(
     if not starts:
         starts = ["earliest"] * partition_count
     change = ops.ChangeSubscription(
-        group=queue.groups[0], queue=queue_id, goal=goal, spec=spec, starts=list(starts)
+        group=queue.groups[0], queue=queue_id, goal=goal, spec=spec.row(), starts=list(starts)
     )
+    if is_implicit and levels.FILTERS.at(context.host.identity.level):
+        change["is_implicit"] = True
     # Below this feature level, some nodes may not know markers. The change is then made without them,
     # and a half-deleted subscription looks like a half-created one, so none is completed (rule 3).
     is_queue_wide = levels.QUEUE_WIDE_SUBSCRIPTIONS.at(context.host.identity.level)
@@ -188,19 +196,20 @@ class _Change:
             is_idle = all(survey["is_idle"] for survey in surveys)
             self._check(goal, {copy.state for copy in copies})
             step = plan.next_step(copies, goal, self._token, is_idle=is_idle)
+            if goal == "create":
+                self._check_filter(step, surveys)
             if step is None:
                 return
+            change = self._like_existing(surveys)
             # A partition that has the maximum number of cursors has no room for a marker. Rather than
             # fail, the change is made there directly, in a round of its own. `split.step` has the others.
             without_room = _copies_in(survey for survey in surveys if not survey["can_mark"])
             split = plan.split(step, without_room)
             if split.direct_partitions:
-                await change_directly(
-                    self._cluster, self._queue, self._fields, split.direct_partitions
-                )
+                await change_directly(self._cluster, self._queue, change, split.direct_partitions)
                 continue
             self._choose_token(copies)
-            await self._take(split.step, self._spec_for_new_copies(surveys))
+            await self._take(split.step, change)
             if split.step.action == "confirm":
                 return  # That is always the last step, so another survey would tell nothing.
         raise Busy(f"subscription {self.spec.name!r} keeps changing; retry", outcome="unknown")
@@ -213,6 +222,22 @@ class _Change:
         if goal in {"create", "complete"} and "joining" in states and "absent" not in states:
             raise still_joining(self._queue.queue, self.spec.name)
 
+    def _check_filter(self, step: Step | None, surveys: Sequence[ops.SubscriptionSurvey]) -> None:
+        """Refuse a creation that would end with another filter than its caller expects."""
+        if step is not None and step.action in {"mark", "delete"}:
+            return  # The copies are those of an interrupted change, and may yet be deleted.
+        existing = _existing_spec(surveys)
+        if existing is not None:
+            check_same_filter(self._queue.name, self.spec, existing)
+            return
+        was_filtered = any(survey.get("was_filtered") for survey in surveys)
+        if was_filtered and self._fields.get("is_implicit"):  # Rule 4.
+            raise InvalidArgument(
+                f"the subscription {self.spec.name!r} of queue {self._queue.name!r} has ended or never "
+                "existed, and a receive does not create one that may have had a filter; "
+                "subscribe again, with the filter if it needs one"
+            )
+
     def _choose_token(self, copies: Sequence[Copy]) -> None:
         """Draw a token for the first step, and a new one if a copy has that of another coordinator.
 
@@ -224,17 +249,19 @@ class _Change:
             highest = max(copy.token for copy in copies)
             self._token = highest + 1 + self._entropy.bits(40)
 
-    def _spec_for_new_copies(self, surveys: Sequence[ops.SubscriptionSurvey]) -> SubscriptionSpec:
-        """Return the settings of an existing copy, if there is one, so that all copies agree.
+    def _like_existing(self, surveys: Sequence[ops.SubscriptionSurvey]) -> ops.ChangeSubscription:
+        """Return the request with the settings of an existing copy, if there is one, so that all copies agree.
 
         An earlier release may have left copies in only some partitions.
         """
-        for survey in surveys:
-            if survey["specs"]:
-                return SubscriptionSpec(*survey["specs"][0])
-        return self.spec
+        spec = _existing_spec(surveys) or self.spec
+        change = self._fields.copy()
+        change["spec"] = spec.row()
+        if spec.filter:  # Stored messages cannot be matched.
+            change["starts"] = ["latest"] * len(self._queue.groups)
+        return change
 
-    async def _take(self, step: Step, spec: SubscriptionSpec) -> None:
+    async def _take(self, step: Step, change: ops.ChangeSubscription) -> None:
         requests = []
         for part in self._parts:
             copies = [
@@ -248,8 +275,8 @@ class _Change:
                 action=step.action,
                 copies=[*copies],
                 token=self._token,
-                spec=spec,
-                starts=[self._fields["starts"][partition] for partition in partitions],
+                spec=change["spec"],
+                starts=[change["starts"][partition] for partition in partitions],
             )
             requests.append(request)
         # Every response is awaited, so that no step is still in flight when the change is undone.
@@ -258,6 +285,11 @@ class _Change:
                 # One group's error becomes that of the whole change. Busy alone would tell the caller
                 # that nothing has happened, although the other groups may have taken the step.
                 raise whole_error(result, may_have_effect=isinstance(result, Busy))
+
+
+def _existing_spec(surveys: Iterable[ops.SubscriptionSurvey]) -> SubscriptionSpec | None:
+    specs = (SubscriptionSpec(*row) for survey in surveys for row in survey["specs"])
+    return next(specs, None)
 
 
 def _copies_in(surveys: Iterable[ops.SubscriptionSurvey]) -> list[Copy]:

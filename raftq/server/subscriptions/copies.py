@@ -54,12 +54,19 @@ class SubscriptionCopies:
         partitions = _partitions(call, fields)
         name = fields["subscription"]
         holding = [partition for partition in partitions if name in partition.subscriptions]
-        return {
+        subscriptions = [partition.subscriptions[name] for partition in holding]
+        # A copy that is being deleted must not pass its settings on to a new subscription.
+        staying = [each for each in subscriptions if not each.is_running(sweeps.REMOVE)]
+        survey: ops.SubscriptionSurvey = {
             "copies": [_copy(partition, name) for partition in partitions],
-            "specs": [holding[0].subscriptions[name].spec] if holding else [],
+            "specs": [staying[0].spec.row()] if staying else [],
             "is_idle": not holding or self._is_idle(call.group, fields["queue"], name),
             "can_mark": all(_can_mark(partition, name) for partition in partitions),
         }
+        has_filter = any(subscription.filter for subscription in subscriptions)
+        if has_filter or any(partition.filters.was_filtered(name) for partition in partitions):
+            survey["was_filtered"] = True
+        return survey
 
     @serves(ops.STEP_SUBSCRIPTION)
     async def _step(self, call: ServerCall, fields: ops.SubscriptionStep) -> ops.Empty:
@@ -115,7 +122,8 @@ class SubscriptionCopies:
             for name, (_offset, target) in partition.holds.items()
         }
         requested = hosted(call.machine, queue, numbers)
-        reply: ops.Subscribed = {"subscriptions": [*confirmed([*requested, *partitions])]}
+        specs = confirmed([*requested, *partitions])
+        reply: ops.Subscribed = {"subscriptions": [spec.row() for spec in specs]}
         if holds:
             reply["holds"] = list(holds.items())
         return reply
@@ -174,6 +182,7 @@ def _subscription_commands(
                 subscription=spec.name,
                 start=start,
                 expires_us=spec.expires_us,
+                filter=spec.filter,
             )
             for partition, start in zip(partitions, step["starts"], strict=True)
         ]

@@ -14,16 +14,20 @@ from raftq.queue.commands.core import encode_renew_subscription
 from raftq.queue_options import SubscriptionSpec
 from raftq.server.routing.fan_out import by_group
 from raftq.server.routing.server_call import ServerCall
+from raftq.server.subscriptions.filtered import check_same_filter
 from raftq.server.subscriptions.plan import Copy
 from raftq.wire import operations as ops
 from raftq.wire.errors import WireError
 
 
-async def renew_if_complete(call: ServerCall, queue: Queue, name: str) -> bool:
+async def renew_if_complete(call: ServerCall, queue: Queue, wanted: SubscriptionSpec) -> bool:
     """Return whether the subscription is known to be complete. If so, this counts as its use. Raises: WireError."""
     if not levels.QUEUE_WIDE_SUBSCRIPTIONS.at(call.context.host.identity.level):
         return False  # Without markers, an interrupted change looks like a finished one.
+    name = wanted.name
     confirmed = await _confirmed_specs(call, queue, name)
+    for spec in confirmed.values():
+        check_same_filter(queue.name, wanted, spec)
     expiring = [group for group, spec in confirmed.items() if spec.expires_us]
     if not expiring:
         return bool(confirmed)

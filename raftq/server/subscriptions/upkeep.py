@@ -229,7 +229,8 @@ class SubscriptionUpkeep:
         if work == "renew":
             header = encode_renew_subscription(queue, name)
             return self._calls.gather([ops.GROUP_PROPOSE(group=group.group, header=header)])
-        return change_subscription(self._context, self._calls, queue, work, SubscriptionSpec(name))
+        spec = SubscriptionSpec(name)
+        return change_subscription(self._context, self._calls, queue, work, spec, is_implicit=True)
 
     # --- Expiry and recovery ------------------------------------------------------------------
 

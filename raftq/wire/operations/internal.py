@@ -1,7 +1,7 @@
 """Operations between nodes. Their requests are not validated, and unknown fields are ignored."""
 
 from collections.abc import Collection
-from typing import Annotated, Literal, NotRequired, TypedDict
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 from raftq import levels
 from raftq.ids import GroupId, Index, Micros, NodeIncarnation, QueueId, ReplicaId, Term
@@ -91,6 +91,7 @@ class GroupFailures(TypedDict):
 class GroupPart(TypedDict):
     partitions: list[PartitionStatus]
     outlooks: dict[str, SubscriptionStatus]
+    filters: NotRequired[dict[str, str]]
     subscriptions: NotRequired[list[str]]
     erasure: NotRequired[ErasureStatus]
     consumers: NotRequired[list[ConsumerRow]]
@@ -176,7 +177,7 @@ SubscriptionGoal = Literal["create", "complete", "delete", "expire", "recover"]
 CopyState = Literal["absent", "joining", "present", "deleting"]
 CopyAction = Literal["mark", "create", "confirm", "delete", "expire"]
 _Copy = Annotated[tuple[int, CopyState, int], "partition, state, token"]
-_Spec = Annotated[tuple[str, int], "name, expires_after"]
+_Spec = Annotated[tuple[Any, ...], "name, expires_after, filter if any"]
 _RULE = levels.QUEUE_WIDE_SUBSCRIPTIONS
 
 
@@ -186,6 +187,7 @@ class ChangeSubscription(TypedDict):
     goal: SubscriptionGoal
     spec: _Spec
     starts: list[str | int]
+    is_implicit: NotRequired[bool]
 
 
 CHANGE_SUBSCRIPTION = Operation(
@@ -193,7 +195,8 @@ CHANGE_SUBSCRIPTION = Operation(
 )
 """Coordinates a change, in the group of partition 0. `expire` deletes the subscription if it is idle in
 every group, `complete` creates it only if some partition has it, and `recover`
-only finishes an interrupted change. Needs feature level 5."""
+only finishes an interrupted change. Needs feature level 5. From level 7, `is_implicit` marks the creation by a
+receive, which is refused for a name that has had a filter."""
 
 
 class OfCopies(InGroup):
@@ -206,6 +209,7 @@ class SubscriptionSurvey(TypedDict):
     specs: list[_Spec]
     is_idle: bool
     can_mark: bool
+    was_filtered: NotRequired[bool]
 
 
 SURVEY_SUBSCRIPTION = Operation(

@@ -234,6 +234,7 @@ class SubscriptionSample(Counts):
     repeating: NotRequired[int]
     died: NotRequired[int]
     is_failing: NotRequired[bool]
+    filter: NotRequired[str]
 
 
 class QueueSample(TypedDict):
@@ -248,6 +249,7 @@ class QueueSample(TypedDict):
     published: int
     publish_rate: float
     subscriptions: dict[str, SubscriptionSample]
+    unmatched: NotRequired[int]
     log_partitions: NotRequired[int]
     retained_messages: NotRequired[int]
     retained_bytes: NotRequired[int]
@@ -302,6 +304,7 @@ class SubscriptionStatus(TypedDict):
 
     now: int
     expires_after_us: NotRequired[int]
+    filter: NotRequired[str]
     waiting: int
     lease_holders: NotRequired[int]
     is_polled: NotRequired[bool]
@@ -352,6 +355,7 @@ class PartitionStatus(PartitionRoute):
 
     `released` is the truncation point: bodies below this offset may have been removed from disk.
     With `index_keys`, it has a version for `keys` key hashes, and has `removed` that many messages from `first_offset` on.
+    `unmatched` counts the messages that matched the filter of no subscription.
     `moving` is present while a move has taken the partition out of service.
     `history_since` is the earliest log time from which its leader can replay the group's log.
     """
@@ -366,6 +370,7 @@ class PartitionStatus(PartitionRoute):
     log: NotRequired[LogStatus]
     keys: NotRequired[int]
     removed: NotRequired[int]
+    unmatched: NotRequired[int]
     history_since: NotRequired[int]
     erasure: NotRequired[ErasureStatus]
     deleted_data: NotRequired[list[DeletedData]]
@@ -384,6 +389,7 @@ class Described(StandbyLag):
     open_partitions: int
     partitions: list[PartitionStatus]
     outlooks: dict[str, SubscriptionStatus]
+    filters: NotRequired[dict[str, str]]
     next: NotRequired[int | None]
     restoring_from: NotRequired[str]
 
@@ -391,7 +397,8 @@ class Described(StandbyLag):
 DESCRIBE_QUEUE = Operation(
     "describe_queue", Describe, Described, "authenticated", "all group leaders"
 )
-"""Paged by partition. Only the first page has `outlooks`, and `subscription` selects one of them."""
+"""Paged by partition. Only the first page has `outlooks`, and `subscription` selects one of them.
+That page also has the `filters` of all subscriptions that have one, as in `subscribe`."""
 
 Finding = TypedDict("Finding", {"code": str, "text": str, "facts": dict[str, Any]})
 NamedConsumer = TypedDict("NamedConsumer", {"consumer": str, "messages": int})
@@ -795,10 +802,29 @@ know that queue yet, or knows fewer than `partitions` of it, responds with `Busy
 class Subscribe(OfSubscription):
     start: Annotated[str | int | dict[str, int], Field("start")]
     expires_after: NotRequired[Annotated[int, Field(low=1, high=DELAY_MICROS_MAX)] | None]
+    filter: NotRequired[Annotated[str, Field(low=1, high=64 * KIB)] | None]
+
+
+def check_filtered(request: Subscribe) -> None:
+    """Refuse what cannot be combined with a filter. Raises: InvalidArgument."""
+    if request["subscription"] == "default":
+        raise InvalidArgument(
+            "the subscription 'default' cannot have a filter; name another subscription"
+        )
+    if request["start"] != "latest":
+        raise InvalidArgument(
+            "a subscription with a filter must start at 'latest', because messages are matched "
+            "when they are sent; leave out start"
+        )
+    if request.get("expires_after"):
+        raise InvalidArgument("a subscription with a filter cannot expire; leave out expires_after")
 
 
 SUBSCRIBE = Operation("subscribe", Subscribe, Empty, "receive", "all group leaders")
-"""Creates it in every partition or in none. It is deleted after `expires_after` microseconds without use."""
+"""Creates it in every partition or in none. It is deleted after `expires_after` microseconds without use.
+`filter` needs feature level 7, the `start` "latest" and no expiry. It is the text of a JSON object that maps header
+names to lists of values: topic patterns, integers, booleans, `{"exact": text}` or `{"bytes": hex}`. The request
+fails with InvalidArgument if the subscription exists without that filter."""
 UNSUBSCRIBE = Operation(
     "unsubscribe", OfSubscription, Empty, "manage", "all group leaders", cleans_system_queues=True
 )

@@ -1,0 +1,35 @@
+"""Checks the arguments of `subscribe`, and turns them into a request."""
+
+from raftq.client.options import Start, duration_us, read_start
+from raftq.client.ports import SECOND_US
+from raftq.errors import InvalidArgument
+from raftq.filters import Filter, encode_filter
+from raftq.parsing import Duration
+from raftq.wire import operations as ops
+from raftq.wire.control import check_subscription
+from raftq.wire.operations.queues import check_filtered
+
+
+def subscribe_request(
+    queue: str,
+    subscription: str,
+    *,
+    start: Start | None,
+    expires_after: Duration | None,
+    filter: Filter | None,  # noqa: A002
+    now: int,
+) -> ops.Call[ops.Empty]:
+    """Return a request without the unused fields, which older nodes refuse. Raises: InvalidArgument."""
+    check_subscription(subscription)
+    if start is None:
+        start = "earliest" if filter is None else "latest"
+    begin = read_start(start)
+    if isinstance(begin, dict) and begin["time"] > now + SECOND_US:
+        raise InvalidArgument("start is in the future; use 'latest' to begin with the next message")
+    fields = ops.Subscribe(name=queue, subscription=subscription, start=begin)
+    if expires_after is not None:
+        fields["expires_after"] = max(duration_us(expires_after, "expires_after"), 1)
+    if filter is not None:
+        fields["filter"] = encode_filter(filter)
+        check_filtered(fields)
+    return ops.SUBSCRIBE(**fields)

@@ -1,0 +1,31 @@
+"""The checks that a request for a subscription with a filter must pass on a node."""
+
+import json
+
+from raftq.errors import InvalidArgument
+from raftq.filters import describe_filter, encode_filter
+from raftq.queue_options import SubscriptionSpec
+
+
+def canonical_filter(text: str) -> str:
+    """Return the canonical text of a filter in any JSON spelling. Raises: InvalidArgument."""
+    try:
+        given = json.loads(text)
+    except (ValueError, RecursionError):
+        given = None
+    if not isinstance(given, dict):
+        raise InvalidArgument(f"a filter must be a JSON object, not {text!r:.100}")
+    return encode_filter(given)
+
+
+def check_same_filter(queue: str, wanted: SubscriptionSpec, existing: SubscriptionSpec) -> None:
+    """Refuse to change a filter. A request without one accepts any. Raises: InvalidArgument."""
+    if not wanted.filter or wanted.filter == existing.filter:
+        return
+    present = "no filter"
+    if existing.filter:
+        present = f"another filter ({describe_filter(existing.filter):.200})"
+    raise InvalidArgument(
+        f"subscription {wanted.name!r} of queue {queue!r} exists with {present}, and a filter "
+        "never changes; subscribe under a new name, or unsubscribe first"
+    )
