@@ -33,6 +33,7 @@ from raftq.placement.federation import (
 )
 from raftq.placement.shards import ClusterHex, ShardMap
 from raftq.queue_options import needed_level
+from raftq.security.permissions import names_subscription
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 
 KIND: Final = b"\x01"
@@ -487,9 +488,18 @@ class GrantPermissions(_UserCommand, frozen=True, tag="grant"):
     permissions: tuple[Label, ...]
     queues: Label
 
+    def required_level(self) -> int:
+        return (levels.SUBSCRIPTION_GRANTS if names_subscription(self.queues) else self.needs).level
 
-class RevokePermissions(GrantPermissions, frozen=True, tag="revoke"):
+
+class RevokePermissions(GrantPermissions, frozen=True, tag="revoke", omit_defaults=True):
     """Remove the grants that the pattern covers."""
+
+    keeps_subscriptions: bool = False
+
+    def required_level(self) -> int:
+        is_used = self.keeps_subscriptions or names_subscription(self.queues)
+        return (levels.SUBSCRIPTION_GRANTS if is_used else self.needs).level
 
 
 class CreateToken(_UserCommand, frozen=True, tag="create_token"):
@@ -754,6 +764,10 @@ class RestoreUser(_BackupCommand, frozen=True, tag="restore_user"):
     tokens: tuple[TokenRow, ...]
     access_keys: tuple[AccessKeyRow, ...]
     quota: QuotaRow | None
+
+    def required_level(self) -> int:
+        is_used = any(names_subscription(pattern) for _, pattern in self.account.grants)
+        return (levels.SUBSCRIPTION_GRANTS if is_used else self.needs).level
 
 
 class _StandbyCommand(Command, frozen=True):

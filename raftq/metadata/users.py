@@ -9,7 +9,14 @@ from raftq.limits import MAX_CREDENTIALS, MAX_CREDENTIALS_PER_USER, MAX_GRANTS, 
 from raftq.metadata import commands, shares
 from raftq.metadata.replies import Unfinished
 from raftq.metadata.tables import Tables
-from raftq.security.permissions import ADMIN, Grant, check_user_name, covers, make_grants
+from raftq.security.permissions import (
+    ADMIN,
+    Grant,
+    check_user_name,
+    covers,
+    make_grants,
+    names_subscription,
+)
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 
 
@@ -78,9 +85,13 @@ def grant(tables: Tables, command: commands.GrantPermissions) -> None:
 def revoke(tables: Tables, command: commands.RevokePermissions) -> None:
     account = _account(tables, command.name)
     revoked = make_grants(command.permissions, command.queues)
-    kept = tuple(
-        held for held in account.grants if not any(covers(each, Grant(*held)) for each in revoked)
-    )
+
+    def is_kept(held: Grant) -> bool:
+        if command.keeps_subscriptions and names_subscription(held.queues):
+            return True
+        return not any(covers(each, held) for each in revoked)
+
+    kept = tuple(held for held in account.grants if is_kept(Grant(*held)))
     for permission, queues in kept:
         if any(covers(Grant(permission, queues), each) for each in revoked):
             raise InvalidArgument(

@@ -12,6 +12,10 @@ from raftq.errors import InvalidArgument
 QUEUE_PERMISSIONS: Final = ("send", "receive", "manage")
 CLUSTER_PERMISSIONS: Final = ("audit", "admin")
 PERMISSIONS: Final = QUEUE_PERMISSIONS + CLUSTER_PERMISSIONS
+SUBSCRIPTION_PERMISSIONS: Final = ("receive", "manage")
+
+SEPARATOR: Final = "~"
+"""Stands between the queue and the subscription in a pattern. No name has it."""
 
 AUDIT_QUEUE: Final = "__audit"
 USAGE_QUEUE: Final = "__usage"
@@ -25,13 +29,45 @@ REGISTRY_USER: Final = NODE_USER - 1
 
 _USER_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._@-]{0,63}")
 _PATTERN: Final = re.compile(r"(?!\.|__)[A-Za-z0-9._*-]{1,81}")
+_SUBSCRIPTION_PATTERN: Final = re.compile(r"[A-Za-z0-9._*-]{1,81}")
 
 
 class Grant(NamedTuple):
-    """A permission on the queues that match a pattern; "*" for a cluster permission."""
+    """A permission on the queues that match a pattern; "*" for a cluster permission.
+
+    A pattern such as "orders~billing" limits it to the matching subscriptions of those queues.
+    """
 
     permission: str
     queues: str = "*"
+
+
+class Pattern(NamedTuple):
+    """The two sides of a grant's pattern.
+
+    They are matched separately. Otherwise `*ing`, which names queues, would cover `orders~billing`.
+    """
+
+    queues: str
+    subscriptions: str | None
+    """None stands for the whole queue, which is more than all of its subscriptions."""
+
+    def includes(self, queue: str, subscription: str | None) -> bool:
+        """Whether it covers the subscription, or with None the whole queue."""
+        if not fnmatchcase(queue, self.queues):
+            return False
+        if self.subscriptions is None:
+            return True
+        return subscription is not None and fnmatchcase(subscription, self.subscriptions)
+
+
+def split_pattern(text: str) -> Pattern:
+    queues, separator, subscriptions = text.partition(SEPARATOR)
+    return Pattern(queues, subscriptions if separator else None)
+
+
+def names_subscription(pattern: str) -> bool:
+    return SEPARATOR in pattern
 
 
 ADMIN: Final = Grant("admin")
@@ -46,8 +82,13 @@ class User:
     name: str | None
     grants: tuple[Grant, ...] = ()
 
-    def may(self, permission: str, queue: str | None = None) -> bool:
-        """Whether the user has `permission`; send, receive and manage refer to `queue`."""
+    def may(
+        self, permission: str, queue: str | None = None, subscription: str | None = None
+    ) -> bool:
+        """Whether the user has `permission`; send, receive and manage refer to `queue`.
+
+        With `subscription`, a grant on that subscription is enough.
+        """
         if queue in SYSTEM_QUEUES and permission in QUEUE_PERMISSIONS:
             return permission == "receive" and self.may("audit")
         if ADMIN in self.grants:
@@ -55,13 +96,25 @@ class User:
         if permission in CLUSTER_PERMISSIONS or permission == REGISTRY.permission:
             return Grant(permission) in self.grants
         return queue is not None and any(
-            granted == permission and fnmatchcase(queue, pattern)
+            granted == permission and split_pattern(pattern).includes(queue, subscription)
             for granted, pattern in self.grants
         )
 
     def sees(self, queue: str) -> bool:
         """Whether the user may list and describe `queue`."""
-        return self.may("audit") or any(self.may(each, queue) for each in QUEUE_PERMISSIONS)
+        return self.may("audit") or any(
+            may_in_part(self, each, queue) for each in QUEUE_PERMISSIONS
+        )
+
+
+def may_in_part(user: User, permission: str, queue: str) -> bool:
+    """Whether the user has a queue permission on the queue, or on any of its subscriptions."""
+    if queue in SYSTEM_QUEUES or ADMIN in user.grants:
+        return user.may(permission, queue)
+    return any(
+        granted == permission and fnmatchcase(queue, split_pattern(pattern).queues)
+        for granted, pattern in user.grants
+    )
 
 
 UNRESTRICTED: Final = User(None, (ADMIN,))
@@ -80,10 +133,16 @@ def check_user_name(name: object) -> str:
 
 def make_grants(permissions: Iterable[str], queues: str) -> list[Grant]:
     """Raises: InvalidArgument."""
-    if not _PATTERN.fullmatch(queues):
+    queue_side, subscriptions = split_pattern(queues)
+    if not _PATTERN.fullmatch(queue_side):
         raise InvalidArgument(
             f"{queues!r:.100} is not a queue pattern: use a queue name with * as the wildcard, such "
             "as 'orders*' (reading __audit and __usage needs the audit permission)"
+        )
+    if subscriptions is not None and not _SUBSCRIPTION_PATTERN.fullmatch(subscriptions):
+        raise InvalidArgument(
+            f"{queues!r:.100} is not a subscription pattern: use a queue, one ~ and a subscription, "
+            "such as 'orders~billing'"
         )
     grants = [Grant(permission, queues) for permission in permissions]
     for permission, _ in grants:
@@ -93,11 +152,23 @@ def make_grants(permissions: Iterable[str], queues: str) -> list[Grant]:
             )
         if permission in CLUSTER_PERMISSIONS and queues != "*":
             raise InvalidArgument(f"{permission} applies to the whole cluster; name no queues")
+        if subscriptions is not None and permission not in SUBSCRIPTION_PERMISSIONS:
+            raise InvalidArgument(
+                f"{permission} applies to a whole queue, such as {queue_side!r}; only receive and "
+                "manage can name a subscription"
+            )
     return grants
 
 
 def overlaps(one: str, other: str) -> bool:
-    """Whether some name matches both patterns."""
+    """Whether both patterns cover some queue or subscription."""
+    first, second = split_pattern(one), split_pattern(other)
+    if not _share_name(first.queues, second.queues):
+        return False
+    return _share_name(first.subscriptions or "*", second.subscriptions or "*")
+
+
+def _share_name(one: str, other: str) -> bool:
     if "*" not in one or "*" not in other:
         return fnmatchcase(one, other) or fnmatchcase(other, one)
     # The wildcards can absorb whatever the other pattern has in the middle.
@@ -130,4 +201,6 @@ def check_revocable(user: User, revoked: list[Grant]) -> None:
 
 def covers(wider: Grant, grant: Grant) -> bool:
     """Whether `wider` allows all that `grant` does."""
-    return wider.permission == grant.permission and fnmatchcase(grant.queues, wider.queues)
+    if wider.permission != grant.permission:
+        return False
+    return split_pattern(wider.queues).includes(*split_pattern(grant.queues))

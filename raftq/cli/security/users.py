@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
+from raftq import levels
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import (
@@ -20,7 +21,7 @@ from raftq.cli.framework.output import iso, print_note, print_result
 from raftq.cli.framework.passwords import new_password
 from raftq.cli.framework.tables import print_table
 from raftq.client.administration.users import Quota
-from raftq.security.permissions import CLUSTER_PERMISSIONS, User
+from raftq.security.permissions import CLUSTER_PERMISSIONS, User, split_pattern
 
 app = App(
     help="""Manage users, permissions, tokens and access keys.
@@ -45,7 +46,10 @@ Permissions = Annotated[
 Queues = Annotated[
     str,
     typer.Option(
-        "--queues", "--queue", metavar="PATTERN", help="A queue name; `*` matches any characters."
+        "--queues",
+        "--queue",
+        metavar="PATTERN",
+        help="A queue name, or QUEUE~SUBSCRIPTION; `*` matches any characters.",
     ),
 ]
 PasswordFile = Annotated[
@@ -186,13 +190,26 @@ def grant(
 
     ```
     raftq user grant shop send receive --queues 'orders*'
+    raftq user grant billing receive --queues 'orders~billing'
     raftq user grant alice audit
     ```
     """
     names = " ".join(permissions).replace(",", " ").split()
     with_client(servers, lambda client: client.grant(name, names, queues))
     text = f"granted {', '.join(names)} on {queues} to {name}"
-    print_result(as_json, text, user=name, granted=names, queues=queues)
+    pattern = split_pattern(queues)
+    if pattern.subscriptions is None:
+        print_result(as_json, text, user=name, granted=names, queues=queues)
+        return
+    level = levels.SUBSCRIPTION_GRANTS.level
+    text += (
+        f"\nA grant on a subscription opts the metadata log in to feature level {level}, "
+        "which tools before 0.7.0 cannot read."
+    )
+    print_result(as_json, text, user=name, granted=names, queues=queues, feature_level=level)
+    if pattern.subscriptions.endswith(".fifo"):
+        native = f"{pattern.queues}.fifo~{pattern.subscriptions.removesuffix('.fifo')}"
+        print_note(f"Grants use native names. For the SQS name {queues}, grant {native!r}.")
 
 
 @app.command("revoke")
@@ -200,6 +217,10 @@ def revoke(
     name: Name,
     permissions: Permissions,
     queues: Queues = "*",
+    keep_subscriptions: Annotated[
+        bool,
+        typer.Option("--keep-subscriptions", help="Leave the grants that name a subscription."),
+    ] = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -211,7 +232,10 @@ def revoke(
     ```
     """
     names = " ".join(permissions).replace(",", " ").split()
-    with_client(servers, lambda client: client.revoke(name, names, queues))
+    with_client(
+        servers,
+        lambda client: client.revoke(name, names, queues, keep_subscriptions=keep_subscriptions),
+    )
     text = f"revoked {', '.join(names)} on {queues} from {name}"
     print_result(as_json, text, user=name, revoked=names, queues=queues)
 

@@ -129,24 +129,35 @@ class UserAdministration:
             user: The user's name.
             permissions: Of "send", "receive" and "manage" for queues, or "audit" and "admin".
             queues: A queue name in which * matches any characters; all queues by default.
+                "orders~billing" gives "receive" or "manage" on one subscription. The first such
+                grant raises the metadata log to feature level 7, which older tools cannot read.
         """
         await self._operation(ops.GRANT(user=user, permissions=_joined(permissions), queues=queues))
 
-    async def revoke(self, user: str, permissions: Iterable[str], queues: str = "*") -> None:
+    async def revoke(
+        self,
+        user: str,
+        permissions: Iterable[str],
+        queues: str = "*",
+        *,
+        keep_subscriptions: bool = False,
+    ) -> None:
         """Remove permissions from a user. This takes effect within two seconds.
 
         Args:
             user: The user's name.
             permissions: As for `grant`.
-            queues: Remove the grants that this pattern covers.
+            queues: Remove the grants that this pattern covers. A queue covers its subscriptions.
+            keep_subscriptions: Leave the grants that name a subscription.
 
         Raises:
             InvalidArgument: Another grant would still allow some of it, so nothing was revoked; or
                 this is the last administrator.
         """
-        await self._operation(
-            ops.REVOKE(user=user, permissions=_joined(permissions), queues=queues)
-        )
+        request = ops.REVOKE(user=user, permissions=_joined(permissions), queues=queues)
+        if keep_subscriptions:  # Older nodes refuse the field.
+            request["keep_subscriptions"] = True
+        await self._operation(request)
 
     async def create_token(
         self, user: str | None = None, *, expires_in: Duration | None = None

@@ -1,5 +1,6 @@
 """Checks the requests of one connection, and accounts for their responses."""
 
+import shlex
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
@@ -8,7 +9,14 @@ from raftq import batch
 from raftq.errors import AccessDenied, ConnectionFailed, QueueNotFound, RaftqError, Throttled
 from raftq.ids import QueueId
 from raftq.machine import Buffer
-from raftq.security.permissions import NOBODY, REGISTRY_USER, SYSTEM_QUEUES, UNRESTRICTED
+from raftq.security.permissions import (
+    NOBODY,
+    REGISTRY_USER,
+    SEPARATOR,
+    SYSTEM_QUEUES,
+    UNRESTRICTED,
+    names_subscription,
+)
 from raftq.security.scram import TOKEN_LOGIN, ServerExchange
 from raftq.server.access import metering
 from raftq.server.access.confirmation import AccessConfirmation, unconfirmed
@@ -28,6 +36,8 @@ from raftq.wire.planned import decode_planned
 _ROWS_MIN: Final = 64
 """From this size on, a connection forgets deleted queues whenever its tables have doubled."""
 _LOG_READS_MAX: Final = 1_000
+_SUBSCRIPTIONS_MAX: Final = 256
+"""A connection remembers this many allowed subscriptions. A wildcard allows endless names."""
 
 
 class NeedsConfirmation(Exception):
@@ -74,7 +84,9 @@ class Guard:
         self._has_changed = False
         self._name = ""
         self._allowed: dict[tuple[str, int], str] = {}
-        """The queue's name, by permission and queue id."""
+        """The queue's name, by permission and queue id. Only grants on the whole queue count."""
+        self._allowed_subscriptions: dict[tuple[int, str], str] = {}
+        """The queue's name, by queue id and a subscription from which the user may receive."""
         self._subjects: set[str] = set()
         self._rows_kept = 0
         self._log_reads: set[tuple[str, int | None]] = set()
@@ -125,6 +137,7 @@ class Guard:
         if self.user == before:
             return False
         self._allowed.clear()
+        self._allowed_subscriptions.clear()
         return True
 
     @property
@@ -209,11 +222,13 @@ class Guard:
 
     def check_receive(self, body: memoryview, pending: _Pending) -> None:
         pending.action = "receive"
-        self._use("receive", requests.decode_receive(body).queue, pending)
+        receive = requests.decode_receive(body)
+        self._consume(receive.queue, receive.subscription, pending)
 
     def check_settle(self, body: memoryview, pending: _Pending) -> None:
         pending.action = "settle"
-        self._use("receive", requests.decode_settle(body).queue, pending)
+        settle = requests.decode_settle(body)
+        self._consume(settle.queue, settle.subscription, pending)
 
     def check_read(self, body: memoryview, pending: _Pending) -> None:
         pending.action = "read"
@@ -223,7 +238,7 @@ class Guard:
         pending.action = "commit"
         commit = transactions.decode_commit(body)
         for acks in commit.acks:
-            self._use("receive", acks.queue, pending)
+            self._consume(acks.queue, acks.subscription, pending)
         for condition in commit.conditions:
             self._use("send", condition.queue, pending)
         sent = tuple(
@@ -261,10 +276,28 @@ class Guard:
         pending.queue = name
         return name
 
+    def _consume(self, queue: QueueId, subscription: str, pending: _Pending) -> None:
+        """Require `receive` on a subscription.
+
+        A grant on only that one is remembered separately. In `_allowed` it would open the log and
+        the other subscriptions to this connection's later requests.
+        """
+        subscriptions = self._allowed_subscriptions
+        name = self._allowed.get(("receive", queue)) or subscriptions.get((queue, subscription))
+        if name is None:
+            name = self._require(Need("receive", queue, subscription=subscription), pending)
+            self._connect(f"queue:{name}")
+            if self.user.may("receive", name):
+                self._allowed["receive", queue] = name
+            else:
+                if len(subscriptions) >= _SUBSCRIPTIONS_MAX:
+                    subscriptions.clear()
+                subscriptions[queue, subscription] = name
+        pending.queue = name
+
     def _require(self, need: Need, pending: _Pending) -> str:
         """Returns the queue's name, or "" for a cluster permission."""
-        permission, queue, alternative = need
-        shown = queue
+        shown = queue = need.queue
         if isinstance(queue, int):
             found = self._services.router.metadata().queue_by_id(QueueId(queue))
             if found is None:
@@ -273,11 +306,13 @@ class Guard:
             if self.user.sees(queue) or f"queue:{queue}" in self._subjects:
                 shown = queue  # Otherwise guessing ids would list the queues.
         name = pending.queue = queue or ""
-        if self.user.sees(name) if permission == DESCRIBE else self.user.may(permission, queue):
+        if need.is_met(self.user, name):
             return name
-        if alternative and self.user.may(alternative, queue):
-            return name
-        raise denied(self._name, permission, shown)
+        # Only a cluster that has opted in to grants on subscriptions is advised to add one.
+        is_subscriber = any(names_subscription(each.queues) for each in self.user.grants)
+        raise denied(
+            self._name, need.permission, shown, need.subscription if is_subscriber else None
+        )
 
     def _spend(self, sent: tuple[tuple[str, int, int], ...], pending: _Pending) -> None:
         quotas = self._services.quotas
@@ -367,7 +402,12 @@ CHECKS: Final[dict[int, Callable[[Guard, memoryview, _Pending], None]]] = {
 """Every kind of request."""
 
 
-def denied(user: str | None, permission: str, queue: str | int | None = None) -> AccessDenied:
+def denied(
+    user: str | None,
+    permission: str,
+    queue: str | int | None = None,
+    subscription: str | None = None,
+) -> AccessDenied:
     if queue in SYSTEM_QUEUES:
         if permission in {"send", "manage"}:
             return AccessDenied(f"only the nodes write to {queue}; admin can change its retention")
@@ -379,7 +419,10 @@ def denied(user: str | None, permission: str, queue: str | int | None = None) ->
     )
     if isinstance(queue, int):
         return AccessDenied(f"user {user!r} {lacks} on the queue with id {queue}")
-    if queue is not None:
+    if queue is not None and subscription is not None:
+        lacks += f" on subscription {subscription!r} of queue {queue!r}"
+        command += f" --queues {shlex.quote(queue + SEPARATOR + subscription)}"
+    elif queue is not None:
         lacks, command = f"{lacks} on queue {queue!r}", f"{command} --queues {queue}"
     return AccessDenied(f"user {user!r} {lacks}; an administrator can run `{command}`")
 

@@ -3,7 +3,7 @@
 from typing import Any, Final, NamedTuple
 
 from raftq.placement.federation import NOTE_PREFIX
-from raftq.security.permissions import QUEUE_PERMISSIONS, SYSTEM_QUEUES
+from raftq.security.permissions import QUEUE_PERMISSIONS, SYSTEM_QUEUES, User, may_in_part
 from raftq.wire import control
 from raftq.wire import operations as ops
 
@@ -11,6 +11,27 @@ DESCRIBE: Final = "describe"
 """Not a grant of its own: any permission on a queue, or audit, allows it."""
 
 _RETENTION: Final = frozenset({"retain_seconds", "retain_bytes"})
+
+_OF_ONE_SUBSCRIPTION: Final = frozenset(
+    {
+        ops.SUBSCRIBE.name,
+        ops.UNSUBSCRIBE.name,
+        ops.LEASE.name,
+        ops.SETTLE_LEASES.name,
+        ops.PURGE_LEASES.name,
+        ops.PURGE_QUEUE.name,
+        ops.DEAD_LETTERS.name,
+        ops.REDRIVE.name,
+        ops.PURGE_DEAD.name,
+        ops.WHY.name,
+        ops.LARGEST_KEYS.name,
+        ops.MESSAGE_STATES.name,
+    }
+)
+"""These touch only the subscription that they name, so a grant on it is enough.
+
+Having a field `subscription` does not qualify an operation, so one that is forgotten here is refused.
+"""
 
 
 class Need(NamedTuple):
@@ -20,6 +41,18 @@ class Need(NamedTuple):
     queue: str | int | None = None
     alternative: str | None = None
     """Another permission that is enough."""
+    subscription: str | None = None
+    """A grant on this subscription is enough."""
+    is_for_any_subscription: bool = False
+    """A grant on any subscription of the queue is enough."""
+
+    def is_met(self, user: User, queue_name: str) -> bool:
+        if self.permission == DESCRIBE:
+            return user.sees(queue_name)
+        enough = filter(None, (self.permission, self.alternative))
+        if self.is_for_any_subscription:
+            return any(may_in_part(user, each, queue_name) for each in enough)
+        return any(user.may(each, queue_name or None, self.subscription) for each in enough)
 
 
 def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[Need]:
@@ -43,8 +76,16 @@ def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[N
         return [Need(permission, fields["name"], "manage")]
     if operation is ops.HOLDS_BATCH:
         # A redrive by receipt asks this first, and needs only `manage`.
-        return [Need(permission, fields["name"], "manage")]
-    needs = [Need(permission, queue) for queue in queues] or [Need("admin")]
+        return [Need(permission, fields["name"], "manage", is_for_any_subscription=True)]
+    if operation is ops.DEAD_LETTER_SOURCES:
+        # A gateway asks this before it decrypts what it has received.
+        return [Need(permission, fields["name"], is_for_any_subscription=True)]
+    subscription = None
+    if operation.name in _OF_ONE_SUBSCRIPTION:
+        subscription = fields.get("subscription") or control.DEFAULT_SUBSCRIPTION
+    needs = [Need(permission, each, subscription=subscription) for each in queues] or [
+        Need("admin")
+    ]
     if operation is ops.CANCEL and fields.get("ready"):
         # Offsets are easy to guess, so with `send` alone any producer could empty the queue.
         needs.append(Need("receive", fields["name"]))

@@ -12,7 +12,13 @@ from raftq.errors import InvalidArgument, UnsupportedVersion
 from raftq.metadata import commands
 from raftq.metadata.users import no_such_user
 from raftq.security import scram
-from raftq.security.permissions import User, check_revocable, check_user_name, make_grants
+from raftq.security.permissions import (
+    User,
+    check_revocable,
+    check_user_name,
+    make_grants,
+    names_subscription,
+)
 from raftq.server.access.confirmation import AccessConfirmation, unconfirmed
 from raftq.server.access.guard import denied
 from raftq.server.access.master_keys import MasterKeys
@@ -21,6 +27,7 @@ from raftq.server.access.securing import Securing
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.executors import require
 from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
@@ -108,17 +115,30 @@ class UserOperations:
     async def _grant(self, call: ServerCall, fields: ops.ChangeGrants) -> ops.Empty:
         await self._confirm(call, fields)
         permissions = tuple(fields["permissions"].split(","))
+        if names_subscription(fields["queues"]):
+            # A leader of an earlier release would call the pattern malformed.
+            require(self._context, levels.SUBSCRIPTION_GRANTS, self._context.host.identity.level)
         command = commands.GrantPermissions(fields["user"], permissions, fields["queues"])
         await self._calls.propose(command)
         return {}
 
     @serves(ops.REVOKE)
-    async def _revoke(self, call: ServerCall, fields: ops.ChangeGrants) -> ops.Empty:
+    async def _revoke(self, call: ServerCall, fields: ops.RevokeGrants) -> ops.Empty:
         await self._confirm(call, fields)
         permissions = tuple(fields["permissions"].split(","))
+        if fields.get("keep_subscriptions") and names_subscription(fields["queues"]):
+            raise InvalidArgument("keep_subscriptions would keep this grant; name whole queues")
+        keeps_any = False
         if (account := self._policy.directory.accounts.get(fields["user"])) is not None:
-            check_revocable(account.user, make_grants(permissions, fields["queues"]))
-        command = commands.RevokePermissions(fields["user"], permissions, fields["queues"])
+            grants = account.user.grants
+            if fields.get("keep_subscriptions"):
+                grants = tuple(each for each in grants if not names_subscription(each.queues))
+                # With nothing to keep, the flag would raise the log's level for no reason.
+                keeps_any = len(grants) < len(account.grants)
+            check_revocable(User(account.name, grants), make_grants(permissions, fields["queues"]))
+        command = commands.RevokePermissions(
+            fields["user"], permissions, fields["queues"], keeps_subscriptions=keeps_any
+        )
         await self._calls.propose(command)
         return {}
 

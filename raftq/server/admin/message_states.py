@@ -5,6 +5,7 @@ from typing import Final
 from raftq.errors import InvalidArgument
 from raftq.ids import Offset
 from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.request import Request
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import open_partition
 from raftq.wire import operations as ops
@@ -20,6 +21,11 @@ async def _message_states(call: ServerCall, fields: ops.GetMessageStates) -> ops
     if (subscription := partition.subscriptions.get(name)) is None:
         raise InvalidArgument(f"the queue has no subscription {name!r}")
     end = partition.next_offset
+    is_lookahead = fields.get("skipping") is not None
+    if is_lookahead and not _may_read(call.request, fields["name"]):
+        # A worker reads the log at the offsets that it gets. With a grant on only its subscription,
+        # each such read would be a denial in the audit trail.
+        return {"ranges": [], "stop": end, "more": False, "may_skip": False}
     start = min(max(fields["start"], subscription.lowest_needed()), end)
     stop = subscription.reach(start, end, partition.timers.scheduled.waiting, PAGE_RANGES)
     stop = subscription.dead.reach(start, stop, PAGE_RANGES)
@@ -40,3 +46,7 @@ async def _message_states(call: ServerCall, fields: ops.GetMessageStates) -> ops
         context = call.context
         reply["may_skip"] = context.skip_notices.renew((queue, number, name), context.now())
     return reply
+
+
+def _may_read(request: Request, queue: str) -> bool:
+    return not request.user_id or request.principal.may("receive", queue)

@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 
 from raftq.metadata import Queue
-from raftq.security.permissions import QUEUE_PERMISSIONS, SYSTEM_QUEUES, User
+from raftq.security.permissions import QUEUE_PERMISSIONS, SYSTEM_QUEUES, User, split_pattern
 from raftq.server.admin.paging import SLICE_QUEUES
 from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
@@ -14,7 +14,11 @@ from raftq.wire import operations as ops
 def _patterns(user: User) -> set[str]:
     if user.may("audit"):
         return {"*"}
-    return {each.queues for each in user.grants if each.permission in QUEUE_PERMISSIONS}
+    return {
+        split_pattern(each.queues).queues
+        for each in user.grants
+        if each.permission in QUEUE_PERMISSIONS
+    }
 
 
 def visible_prefixes(user: User, wanted: str = "") -> list[str]:

@@ -62,8 +62,17 @@ SET_PASSWORD = Operation(
 
 ChangeGrants = TypedDict("ChangeGrants", {"user": Word, "permissions": Word, "queues": Word})
 GRANT = Operation("grant", ChangeGrants, Empty, "admin")
-"""`permissions` are comma-separated, and `queues` is a name in which `*` matches any characters."""
-REVOKE = Operation("revoke", ChangeGrants, Empty, "admin")
+"""`permissions` are comma-separated, and `queues` is a name in which `*` matches any characters. From feature
+level 7 it may be `QUEUE~SUBSCRIPTION`."""
+
+
+class RevokeGrants(ChangeGrants):
+    """With `keep_subscriptions`, the grants that name a subscription stay."""
+
+    keep_subscriptions: NotRequired[bool | None]
+
+
+REVOKE = Operation("revoke", RevokeGrants, Empty, "admin")
 """The reverse of `grant`."""
 
 
