@@ -344,7 +344,7 @@ class Jobs:
 
         Args:
             queues: The names to consume, without the prefix; by default those of all tasks.
-            **worker_options: Options of `Worker`, except `subscription` and `federation`. A client's
+            **worker_options: Options of `Worker`, except `subscription`, `filter` and `federation`. A client's
                 options apply only to the worker's own; `configure` also reaches what tasks enqueue.
 
         Raises:
@@ -479,6 +479,8 @@ def _load_handler(
 def _check_worker_options(options: Mapping[str, Any]) -> None:
     if options.get("federation"):
         raise InvalidArgument("the id of a job names no cluster, so `Jobs` cannot use a federation")
+    if options.get("filter") is not None:
+        raise InvalidArgument("a worker of tasks takes no filter; give the tasks separate queues")
     if options.get("subscription", DEFAULT_SUBSCRIPTION) != DEFAULT_SUBSCRIPTION:
         raise InvalidArgument(
             f"the status of a job is that in the subscription {DEFAULT_SUBSCRIPTION!r}, so its worker "

@@ -21,6 +21,7 @@ from raftq.errors import InvalidArgument
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
 from raftq.federation.polled import WorkerClient
+from raftq.filters import Filter, encode_filter
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.parsing import Duration, Size
 from raftq.platforms import require_posix
@@ -81,6 +82,8 @@ class Worker:
         max_memory: With `processes`: replace a process whose resident memory exceeds this after a
             handler, in bytes or as text such as "500MB". Its other handlers finish first.
         subscription: The subscription to consume; it is created if missing.
+        filter: The subscription's filter, as for `subscribe`. The worker creates the subscription
+            with it, and fails if the subscription exists without it.
         backoff: Seconds before the first retry, doubled with each failure and shortened at random
             by up to half. None uses the queue's `backoff`, or 1 second if it has none.
         max_backoff: The longest delay that the worker asks for, in seconds.
@@ -129,6 +132,7 @@ class Worker:
         max_tasks: int | None = None,
         max_memory: Size | None = None,
         subscription: str = DEFAULT_SUBSCRIPTION,
+        filter: Filter | None = None,  # noqa: A002
         backoff: Duration | None = None,
         max_backoff: Duration = 300.0,
         shutdown_timeout: Duration = 25.0,
@@ -151,11 +155,8 @@ class Worker:
         self._schedules = _listed(schedules, "schedules")
         check_schedules(self._schedules)
         slots = _slots(concurrency, processes)
-        if isinstance(prefetch, int) and prefetch != 0 and prefetch < slots:
-            raise InvalidArgument(
-                f"prefetch is 0 or at least the number of handlers that run at once, {slots}, "
-                f"not {prefetch}"
-            )
+        _check_prefetch(prefetch, slots)
+        _check_filter(filter, subscription, federation=federation)
         if cluster_options and not federation:
             raise InvalidArgument("cluster_options needs federation=True")
         if processes is not None:
@@ -186,6 +187,7 @@ class Worker:
         self._cluster_options = (cluster_options or {}) if federation else None
         self._consumer_options: dict[str, Any] = {
             "subscription": subscription,
+            "filter": filter,
             "prefetch": None if prefetch == 0 else prefetch,
             "visibility_timeout": visibility_timeout,
             "max_handling_time": max_handling_time,
@@ -439,6 +441,26 @@ def _slots(concurrency: int, processes: int | None) -> int:
             f"processes times concurrency is at most {CONCURRENCY_MAX}, not {processes * concurrency}"
         )
     return processes * concurrency
+
+
+def _check_prefetch(prefetch: int | None, slots: int) -> None:
+    if isinstance(prefetch, int) and prefetch != 0 and prefetch < slots:
+        raise InvalidArgument(
+            f"prefetch is 0 or at least the number of handlers that run at once, {slots}, "
+            f"not {prefetch}"
+        )
+
+
+def _check_filter(wanted: Filter | None, subscription: str, *, federation: bool) -> None:
+    """Refuse a filter before any process starts or any hook runs."""
+    if not encode_filter(wanted):
+        return
+    if subscription == DEFAULT_SUBSCRIPTION:
+        raise InvalidArgument(
+            f"the subscription {subscription!r} cannot have a filter; name another subscription"
+        )
+    if federation:
+        raise InvalidArgument("a federated queue cannot have a filter; use a queue of one cluster")
 
 
 def _listed(items: Iterable[Any], name: str) -> list[Any]:

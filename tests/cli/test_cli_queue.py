@@ -296,7 +296,7 @@ def test_subscriptions_and_cursors(client, objects, run):
     assert client.calls[-1] == (
         "subscribe",
         ("orders", "billing"),
-        {"start": 17, "expires_after": 60.0},
+        {"start": 17, "expires_after": 60.0, "filter": None},
     )
     assert objects("queue", "unsubscribe", "orders", "billing") == [
         {"name": "orders", "subscription": "billing", "subscribed": False}

@@ -168,6 +168,14 @@ JsonOption = Annotated[
 ]
 YesOption = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 QueueArgument = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.")]
+FilterOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--filter",
+        metavar="NAME=PATTERN",
+        help="Give the subscription only messages with such a header. Repeat it for more headers or alternatives, or give one JSON object. Needs feature level 7.",
+    ),
+]
 SubscriptionOption = Annotated[
     str, typer.Option("--subscription", "-s", help="Name of the subscription.")
 ]

@@ -12,6 +12,7 @@ from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
     DURATION,
+    FilterOption,
     JsonOption,
     QueueArgument,
     ServerOptions,
@@ -28,8 +29,10 @@ from raftq.cli.framework.output import (
 )
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.reader import Reader
+from raftq.client.filter_text import parse_filter_flags
 from raftq.client.message import BaseMessage, Message
 from raftq.client.options import Start
+from raftq.filters import Filter
 from raftq.plurals import counted
 
 COMMIT_MESSAGES = 1_000
@@ -56,6 +59,7 @@ def receive(
         typer.Option("--wait", "-w", **DURATION, help="How long to wait when there is no message."),
     ] = 0.0,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
+    filters: FilterOption = None,
     acknowledge: Annotated[
         bool,
         typer.Option(
@@ -90,10 +94,10 @@ def receive(
     if wait < 0:
         raise typer.BadParameter("--wait cannot be negative")
     _require_output()
+    wanted = parse_filter_flags(filters)
 
     async def work(client: AsyncClient) -> int:
-        if subscription != DEFAULT_SUBSCRIPTION:
-            await _note_if_new(client, queue, subscription)
+        await _prepare_subscription(client, queue, subscription, wanted)
         received = 0
         while received < max_messages:
             messages = await client.receive(
@@ -132,15 +136,28 @@ def _require_output() -> None:
         raise typer.BadParameter("standard output is closed, so the messages would be lost")
 
 
-async def _note_if_new(client: AsyncClient, queue: str, subscription: str) -> None:
-    """Point out a new subscription: if its name is a typo, it would retain messages unnoticed."""
-    if any(queue in dead["queues"] for dead in (await client.status()).get("dead_groups", ())):
-        return  # Describing needs every partition; receiving does not.
-    if subscription not in (await client.describe_queue(queue)).subscriptions:
+async def _prepare_subscription(
+    client: AsyncClient, queue: str, subscription: str, wanted: Filter | None
+) -> None:
+    """Create or check its filter, and point out a new subscription.
+
+    If its name is a typo, it would retain messages unnoticed.
+    """
+    is_new = subscription != DEFAULT_SUBSCRIPTION and await _is_missing(client, queue, subscription)
+    if wanted is not None:
+        await client.subscribe(queue, subscription, filter=wanted)
+    if is_new:
+        kept = "every message" if wanted is None else "every later message that matches"
         print_note(
-            f"{subscription} is a new subscription of {queue} and retains every message until "
+            f"{subscription} is a new subscription of {queue} and retains {kept} until "
             f"it is consumed; to delete it: raftq queue unsubscribe {queue} {subscription}"
         )
+
+
+async def _is_missing(client: AsyncClient, queue: str, subscription: str) -> bool:
+    if any(queue in dead["queues"] for dead in (await client.status()).get("dead_groups", ())):
+        return False  # Describing needs every partition; receiving does not.
+    return subscription not in (await client.describe_queue(queue)).subscriptions
 
 
 def tail(

@@ -21,11 +21,13 @@ from raftq.cli.framework.options import (
     DEFAULT_SUBSCRIPTION,
     DURATION,
     SIZE,
+    FilterOption,
     JsonOption,
     ServerOptions,
     SubscriptionOption,
 )
 from raftq.cli.framework.output import print_json, print_text
+from raftq.client.filter_text import parse_filter_flags
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import survive_hangup
 from raftq.errors import InvalidArgument
@@ -162,6 +164,7 @@ def worker(
     max_tasks: MaxTasksOption = None,
     max_memory: MaxMemoryOption = None,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
+    filters: FilterOption = None,
     backoff: BackoffOption = None,
     max_backoff: MaxBackoffOption = 300.0,
     shutdown_timeout: ShutdownOption = 25.0,
@@ -218,7 +221,7 @@ def worker(
         on_start=None if on_start is None else start_hook(on_start),
         on_stop=None if on_stop is None else function(on_stop),
         schedules=[each for text in schedule or () for each in _usage(parse_schedules, text)],
-        admin_listen=admin_listen,
+        admin_listen=admin_listen, filter=parse_filter_flags(filters),
     )  # fmt: skip
     log_to_stderr()
     if app is None:

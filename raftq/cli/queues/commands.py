@@ -37,6 +37,7 @@ from raftq.cli.queues import (
 )
 from raftq.cli.queues.queue_options import CREATE_FLAGS, UPDATE_FLAGS, given
 from raftq.client.client import AsyncClient
+from raftq.client.filter_text import filter_as_json, filter_as_text
 from raftq.client.results import Outlook, PartitionDescription, QueueDescription, QueueSummary
 from raftq.errors import QueueExists, QueueNotEmpty
 from raftq.limits import MAX_INDEXED_KEYS
@@ -175,10 +176,11 @@ def describe(
     if found.config.get("paused"):
         print_text(f"{found.name} is paused; to deliver again: raftq queue resume {found.name}")
     counts = found.counts
+    dropped = "filtered out or discarded" if found.filter else "discarded"
     print_text(
         f"{found.name}: {found.depth} unacknowledged for {found.subscription!r} "
         f"({counts.ready} ready, {counts.in_flight} in flight, {counts.delayed} delayed), "
-        f"{counts.settled} settled, {counts.dead} dead, {counts.discarded} discarded"
+        f"{counts.settled} settled, {counts.dead} dead, {counts.discarded} {dropped}"
     )
     _show_subscription_status(found.outlook)
     if target := found.config.get("dead_letter_queue"):
@@ -186,6 +188,7 @@ def describe(
     for other, its in sorted(found.subscriptions.items()):
         if other != found.subscription:
             print_text(f"  subscription {other}: {its.depth} unacknowledged, {its.dead} dead")
+    _show_filters(found)
     for partition in found.partitions:
         for other, problem in partition.not_forwarded.items():
             print_text(f"  dead letters of {other}, partition {partition.partition}: {problem}")
@@ -424,6 +427,13 @@ def delete_key(
     )
 
 
+def _show_filters(found: QueueDescription) -> None:
+    for name, wanted in sorted(found.filters.items()):
+        print_text(f"  filter of {name}: {filter_as_text(wanted)}")
+    if found.unmatched:
+        print_text(f"  {counted(found.unmatched, 'message')} matched no subscription")
+
+
 def _show_subscription_status(outlook: Outlook) -> None:
     """Print a subscription's status in one line."""
     known = [counted(outlook.waiting_consumers, "consumer waits", "consumers wait")]
@@ -459,6 +469,7 @@ def description_map(found: QueueDescription) -> dict[str, Any]:
         "depth": found.depth,
         **_counts_map(found.counts),
         **asdict(found.outlook),
+        **_filters_map(found),
         "open_partitions": found.open_partitions,
         **({} if found.key_count is None else {"keys": found.key_count}),
         "erased_before": found.erased_before,
@@ -483,6 +494,17 @@ def description_map(found: QueueDescription) -> dict[str, Any]:
             }
             for partition in found.partitions
         ],
+    }
+
+
+def _filters_map(found: QueueDescription) -> Mapping[str, object]:
+    if not found.filters and not found.unmatched:
+        return {}
+    filters = {name: filter_as_json(wanted) for name, wanted in found.filters.items()}
+    return {
+        "filter": filters.get(found.subscription),
+        "filters": filters,
+        "unmatched": found.unmatched,
     }
 
 

@@ -9,6 +9,7 @@ from raftq.cli.framework.message_names import MessagesArgument, find_messages, r
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DURATION,
+    FilterOption,
     JsonOption,
     QueueArgument,
     ServerOptions,
@@ -17,6 +18,7 @@ from raftq.cli.framework.options import (
 from raftq.cli.framework.output import print_json, print_result, print_text, print_warning
 from raftq.cli.framework.tables import print_table
 from raftq.client.client import AsyncClient
+from raftq.client.filter_text import filter_as_json, filter_as_text, parse_filter_flags
 from raftq.plurals import counted
 
 SubscriptionArgument = Annotated[
@@ -28,35 +30,51 @@ def subscribe(
     name: QueueArgument,
     subscription: SubscriptionArgument,
     start: Annotated[
-        str, typer.Option(help="earliest, latest, an offset, or a time like 2025-12-01T08:00Z.")
-    ] = "earliest",
+        str | None,
+        typer.Option(
+            help="earliest, latest, an offset, or a time like 2025-12-01T08:00Z.  [default: earliest; with --filter, latest]"
+        ),
+    ] = None,
     expires_after: Annotated[
         float | None,
         typer.Option(help="Delete the subscription after this long without use.", **DURATION),
     ] = None,
+    filters: FilterOption = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """Create a subscription, which gets every message. An existing one is left unchanged.
+    """Create a subscription, which gets every message that matches its filter, if it has one.
+
+    An existing one is left unchanged, and giving it another filter is an error.
 
     ```
     raftq queue subscribe orders billing
     raftq queue subscribe orders debugging --start latest --expires-after 86400
+    raftq queue subscribe orders refunds --filter 'type=refund.#' --filter region=eu
     raftq receive orders --subscription billing
     ```
     """
+    wanted = parse_filter_flags(filters)
+    if start is None:
+        start = "earliest" if wanted is None else "latest"
     first = read_start(start)
 
     async def work(client: AsyncClient) -> None:
-        has_options = first != "earliest" or expires_after is not None
+        has_options = wanted is None and (first != "earliest" or expires_after is not None)
         if has_options and subscription in (await client.describe_queue(name)).subscriptions:
             text = f"{subscription} exists already, so --start and --expires-after are ignored"
             print_warning(f"{text}; unsubscribe it first to change them", as_json=as_json)
-        await client.subscribe(name, subscription, start=first, expires_after=expires_after)
+        await client.subscribe(
+            name, subscription, start=first, expires_after=expires_after, filter=wanted
+        )
 
     with_client(servers, work)
     text = f"{subscription} is subscribed to {name}"
-    print_result(as_json, text, name=name, subscription=subscription, subscribed=True)
+    fields: dict[str, object] = {"name": name, "subscription": subscription, "subscribed": True}
+    if wanted is not None:
+        text += f", for messages with {filter_as_text(wanted)}"
+        fields["filter"] = filter_as_json(wanted)
+    print_result(as_json, text, **fields)
 
 
 def unsubscribe(

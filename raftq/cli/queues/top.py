@@ -21,6 +21,7 @@ from raftq.cli.framework.output import escape_controls, iso, print_json
 from raftq.cli.framework.tables import console
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
+from raftq.client.filter_text import filter_as_json
 from raftq.errors import RaftqError
 from raftq.wire import operations as ops
 
@@ -49,6 +50,15 @@ class Snapshot:
     time: float
     nodes: list[ops.NodeStatus]
     queues: list[QueueStats]
+
+
+def _snapshot_map(snapshot: Snapshot) -> dict[str, object]:
+    fields = asdict(snapshot)
+    for queue in fields["queues"]:
+        for subscription in queue["subscriptions"].values():
+            if subscription["filter"]:
+                subscription["filter"] = filter_as_json(subscription["filter"])
+    return fields | {"time": iso(snapshot.time)}
 
 
 def top(
@@ -90,7 +100,7 @@ def top(
                 if is_live:
                     live.update(render(snapshot, problem, screen.height), refresh=True)
                 elif as_json:
-                    print_json(asdict(snapshot) | {"time": iso(snapshot.time)})
+                    print_json(_snapshot_map(snapshot))
                 else:
                     screen.print(render(snapshot))
                 if once or (interval is None and not is_live):

@@ -9,8 +9,18 @@ from typing import Any, Final
 import msgspec
 
 from raftq.errors import QueueExists, QueueNotFound, UnsupportedVersion
+from raftq.filters import Filter, encode_filter
 from raftq.gateway.listing import queue_names
-from raftq.gateway.sqs import attributes, content, permissions, redrive, scopes, sse, subscriptions
+from raftq.gateway.sqs import (
+    attributes,
+    content,
+    filter_policy,
+    permissions,
+    redrive,
+    scopes,
+    sse,
+    subscriptions,
+)
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, check_range, invalid, missing
 from raftq.gateway.sqs.sqs_queue import MANAGED_SSE, MAX_MESSAGE_BYTES, RESERVED, SqsQueue
@@ -37,6 +47,7 @@ async def create_queue(call: SqsCall, request: _Create) -> Json:
     name = request.queue_name
     if subscriptions.SEPARATOR in name:
         return await _subscribe(call, request)
+    filter_policy.refuse_in(request.attributes)
     if not _NAME.fullmatch(name):
         raise invalid(_BAD_NAME)
     is_fifo = name.endswith(".fifo")
@@ -76,19 +87,37 @@ def _require_same_attributes(call: SqsCall, queue: SqsQueue, values: dict[str, s
 
 
 async def _subscribe(call: SqsCall, request: _Create) -> Json:
-    """A subscription has the attributes and tags of its queue, so a request may only repeat them."""
+    """Apart from its filter, a subscription has the attributes and tags of its queue, which a request may repeat."""
     sqs_name = request.queue_name
     names = subscriptions.split_name(sqs_name)
     if not all(map(subscriptions.is_valid_name, names)):
         raise invalid("A subscription's name is like orders~billing, or orders~billing.fifo.")
     subscription = await call.subscription(sqs_name)
     queue = subscription.queue
-    values = attributes.normalize(request.attributes, is_fifo=queue.is_fifo, is_new=True)
+    wanted = filter_policy.parse(request.attributes)
+    shared = {
+        key: text for key, text in request.attributes.items() if key not in filter_policy.NAMES
+    }
+    values = attributes.normalize(shared, is_fifo=queue.is_fifo, is_new=True)
     _require_same_attributes(call, queue, values)
     if not request.tags.items() <= _tags(queue).items():
         raise invalid(f"A subscription has no tags of its own; tag the queue {queue.name}.")
-    await call.client.subscribe(queue.name, subscription.name)
+    if filter_policy.POLICY in request.attributes:
+        await _require_same_filter(call, names, wanted)
+    await call.client.subscribe(queue.name, subscription.name, filter=wanted)
     return {"QueueUrl": call.url(sqs_name)}
+
+
+async def _require_same_filter(
+    call: SqsCall, names: subscriptions.Names, wanted: Filter | None
+) -> None:
+    """The cluster checks this too, but not with the error that SQS clients expect."""
+    found = await call.client.describe_queue(names.queue)
+    existing = found.filters.get(names.subscription)
+    if names.subscription in found.subscriptions and encode_filter(existing) != encode_filter(
+        wanted
+    ):
+        raise _exists_with_other(filter_policy.POLICY)
 
 
 async def _create(
@@ -167,17 +196,18 @@ class _GetAttributes(QueueRequest):
 async def get_queue_attributes(call: SqsCall, request: _GetAttributes) -> Json:
     subscription = await call.subscription(request.queue_url)
     names = frozenset(request.attribute_names)
-    if names - attributes.NAMES:
-        raise attributes.unknown(min(names - attributes.NAMES))
-    names = attributes.NAMES if "All" in names else names
+    known = attributes.NAMES | filter_policy.NAMES
+    if names - known:
+        raise attributes.unknown(min(names - known))
+    names = known if "All" in names else names
     values = attributes.describe(call, subscription.queue)
     if "Policy" in names and "Policy" in values:
         permissions.warn_if_open(call)
-    if names & attributes.COUNTS.keys():
-        counts = (await subscriptions.describe(call.client, subscription)).counts
+    if subscription.is_selected or names & attributes.COUNTS.keys():
+        description = await subscriptions.describe(call.client, subscription)
+        counts = description.counts
         values |= {name: str(getattr(counts, field)) for name, field in attributes.COUNTS.items()}
-    else:
-        await subscriptions.require_existing(call.client, subscription)
+        values |= filter_policy.describe(description.filter)
     return _unless_empty("Attributes", {key: text for key, text in values.items() if key in names})
 
 
@@ -186,6 +216,7 @@ class _SetAttributes(QueueRequest):
 
 
 async def set_queue_attributes(call: SqsCall, request: _SetAttributes) -> None:
+    filter_policy.refuse_in(request.attributes)
     queue = await call.queue(request.queue_url)
     values = attributes.normalize(request.attributes, is_fifo=queue.is_fifo, is_new=False)
     if values.get("FifoQueue") == "true" and not queue.is_fifo:

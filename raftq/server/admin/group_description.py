@@ -23,6 +23,7 @@ from raftq.server.stats.failures import failures_of
 from raftq.server.stats.hosted import check_available, frozen, hosted
 from raftq.server.stats.logs import log_status
 from raftq.server.stats.presence import NodeStats
+from raftq.server.stats.wanted import wanted_rate
 from raftq.wire import operations as ops
 
 _ERRORS_MAX: Final = 8
@@ -78,6 +79,9 @@ class GroupDescription:
         statuses = self._statuses(call.group, narrowed)
         group, queue = call.group.group, partitions[0].queue
         states = hosted(call.machine, queue, [stats.partition for stats in partitions])
+        if name in statuses and "filter" in statuses[name]:
+            rate = sum(wanted_rate(self.stats.counts, partition, name) for partition in states)
+            statuses[name]["rates"]["published"] = round(rate, 1)
         failures = failures_of(states, name, call.group.raft.log_time())
         owners = self.stats.session_owners(group)
         receivers = [

@@ -25,6 +25,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
+from raftq.filters import describe_filter
 from raftq.host.alarms import full_text
 from raftq.limits import MAX_FAILED_SPANS, SECOND
 from raftq.plurals import counted
@@ -202,6 +203,7 @@ class _Totals:
         self.next_expiry = status["next_expiry"]
         self.blocked = status["blocked"]
         self.rates = status["rates"]
+        self.filter = status.get("filter", "")
         self.waiting = max(state.connected.waiting, status["waiting"])
         self.oldest_ready_at = status["oldest_ready_at"]
         self.lease_holders = status.get("lease_holders", 0)
@@ -435,9 +437,10 @@ def _damaged(damage: Damage) -> Reason:
 def _moving(total: _Totals) -> Reason:
     rates = total.rates
     subject = "message is" if rates["delivered"] == 1 else "messages are"
+    arrived = "published that match the filter" if total.filter else "published"
     text = (
         f"the queue is moving: per second, {rates['delivered']:g} {subject} delivered, "
-        f"{rates['settled']:g} settled and {rates['published']:g} published; {total.ready} "
+        f"{rates['settled']:g} settled and {rates['published']:g} {arrived}; {total.ready} "
         f"{'is' if total.ready == 1 else 'are'} ready"
     )
     if total.settles_nothing and not total.is_failing:
@@ -541,6 +544,11 @@ def _no_credit(ready: str, connected: Connected, total: _Totals, facts: dict[str
 
 def _empty(state: Situation, total: _Totals) -> Reason:
     text = f"the backlog is empty; {_messages(total.settled)} settled"
+    if total.filter:
+        text += (
+            ". Its filter passes only messages that were sent after it subscribed, and have the "
+            f"headers {describe_filter(total.filter)}"
+        )
     if total.dead:
         text += f". {total.dead} dead-lettered: `raftq dead list {state.queue}` shows why"
     if state.dead_letter_queue:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
+from raftq.endings import FILTERED
 from raftq.host import Group
 from raftq.ids import GroupId, QueueId
 from raftq.limits import MAX_FAILED_SPANS, MAX_INDEXED_KEYS, SECOND
@@ -39,7 +40,7 @@ OTHER: Final = "__other__"
 """The label of everything beyond the limits; not a valid queue or subscription name."""
 
 _Discards = Counter[tuple[str, GroupId, str]]
-"""Messages by subscription, group and reason."""
+"""Messages by subscription, group and reason. With the reason `FILTERED`, those that no subscription got."""
 
 _Lags = dict[str, tuple[int, int]]
 """By cursor, its unread messages and the age of the oldest in microseconds."""
@@ -106,6 +107,7 @@ _HELP: Final = {
     "raftq_queue_delivered_total": "Messages that this node delivered, including redeliveries.",
     "raftq_queue_settled_total": "Messages acknowledged to this node as leader.",
     "raftq_queue_discarded_total": "Messages dropped without an acknowledgement, in a group that this node leads.",
+    "raftq_queue_unmatched_total": "Messages that matched the filter of no subscription, in a group that this node leads.",
 }
 
 
@@ -200,6 +202,8 @@ class QueueMetrics:
                     consumers.fill(queue.queue, sample)
                 total.add(sample)
                 discards.update(_discards(group, queue.queue, numbers))
+                if sample.unmatched:
+                    discards["", number, FILTERED] += sample.unmatched
                 self._cost += sample.cost
                 if sample.log_partitions:
                     self._cost += _add_lags(lags, group, queue, numbers)
@@ -305,6 +309,9 @@ class _Page:
 
     def add_discards(self, queue: str, discards: _Discards) -> None:
         for (name, group, reason), count in discards.items():
+            if reason == FILTERED:  # It is no loss, so the alert on discards must not see it.
+                self._put("raftq_queue_unmatched_total", f'queue="{queue}",group="{group}"', count)
+                continue
             labels = f'queue="{queue}",subscription="{name}",group="{group}",reason="{reason}"'
             self._put("raftq_queue_discarded_total", labels, count)
 

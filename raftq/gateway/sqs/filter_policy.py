@@ -1,0 +1,81 @@
+"""The attribute `FilterPolicy` of a subscription: the part of SNS's filter policies that lists exact strings."""
+
+import json
+from collections.abc import Mapping
+from typing import Final
+
+from raftq.client.filter_text import filter_as_json, parse_filter_json
+from raftq.errors import InvalidArgument
+from raftq.filters import Exact, Filter, encode_filter
+from raftq.gateway.sqs.errors import SqsError, bad_attribute
+
+POLICY: Final = "FilterPolicy"
+SCOPE: Final = "FilterPolicyScope"
+NAMES: Final = frozenset((POLICY, SCOPE))
+_ATTRIBUTES_SCOPE: Final = "MessageAttributes"
+_WILDCARDS: Final = frozenset("*#")
+
+
+def parse(attributes: Mapping[str, str]) -> Filter | None:
+    """The filter that a request asks for. As in SNS, an empty policy is none. Raises: SqsError."""
+    scope = attributes.get(SCOPE) or _ATTRIBUTES_SCOPE
+    if scope != _ATTRIBUTES_SCOPE:
+        raise bad_attribute(SCOPE, f"{scope!r:.80} is not supported, only {_ATTRIBUTES_SCOPE}.")
+    try:
+        policy = parse_filter_json(attributes.get(POLICY) or "{}")
+        wanted = {name: _strings(name, values) for name, values in policy.items()} or None
+        encode_filter(wanted)  # It checks the limits.
+    except InvalidArgument as error:
+        raise bad_attribute(POLICY, f"{error}.") from None
+    return wanted
+
+
+def _strings(name: str, values: object) -> list[Exact]:
+    if name == "$or":
+        raise _unsupported("The operator '$or'")
+    if isinstance(values, dict):
+        raise _unsupported(f"The nested key or operator {next(iter(values), '')!r:.80}")
+    strings = []
+    for value in values if isinstance(values, list) else [values]:
+        if isinstance(value, dict) and value:
+            raise _unsupported(f"The operator {next(iter(value))!r:.80}")
+        if type(value) in (int, float):
+            raise _unsupported(f"The numeric value of {name!r:.80}")
+        if not isinstance(value, str):
+            raise _unsupported(f"A value of {name!r:.80} that is no string")
+        strings.append(Exact(value))
+    return strings
+
+
+def _unsupported(what: str) -> SqsError:
+    return bad_attribute(
+        POLICY, f'{what} is not supported. List exact strings, as in {{"region": ["eu", "us"]}}.'
+    )
+
+
+def describe(wanted: Filter | None) -> dict[str, str]:
+    """The attributes of a subscription with this filter."""
+    if wanted is None:
+        return {}
+    canonical = filter_as_json(wanted)
+    policy = {name: list(map(_policy_value, values)) for name, values in canonical.items()}
+    return {POLICY: json.dumps(policy), SCOPE: _ATTRIBUTES_SCOPE}
+
+
+def _policy_value(value: object) -> object:
+    """A native pattern looks like an operator, or a copy of the policy would take it for an exact string."""
+    if isinstance(value, dict):
+        return value.get("exact", value)
+    if isinstance(value, str) and not _WILDCARDS.isdisjoint(value.split(".")):
+        return {"raftq-pattern": value}
+    return value
+
+
+def refuse_in(attributes: Mapping[str, str]) -> None:
+    """For a request that creates no subscription. Raises: SqsError if it has a policy."""
+    if given := NAMES & attributes.keys():
+        raise SqsError(
+            "InvalidAttributeName",
+            f"{min(given)} can only be given to CreateQueue for a subscription, such as "
+            "orders~billing. A filter never changes; create another subscription.",
+        )
