@@ -20,6 +20,9 @@ from raftq import levels, limits
 from raftq.limits import SECOND
 
 LABEL_PREFIX: Final = "label:"
+FILTERS_LABEL: Final = "raftq:filters"
+"""Nodes set this label on a queue with its first filter. It is not shown among the user's labels."""
+FILTERS_KEY: Final = LABEL_PREFIX + FILTERS_LABEL
 COUNT_MAX: Final = 1 << 50
 """Largest max_messages and max_bytes: sums of them stay within 64 bits."""
 
@@ -307,6 +310,8 @@ def options_of(config: Mapping[str, Any]) -> dict[str, Any]:
     """A stored configuration as arguments of `create_queue`, with any options of a newer release."""
     options: dict[str, Any] = {}
     for name, value in config.items():
+        if name == FILTERS_KEY:
+            continue
         if name.startswith(LABEL_PREFIX):
             options.setdefault("labels", {})[name.removeprefix(LABEL_PREFIX)] = value
         elif name.endswith("_us") and isinstance(value, int):
@@ -320,4 +325,6 @@ def exported_options(config: Mapping[str, Any]) -> dict[str, Any]:
     """The arguments that create the queue on another cluster, without its colocation."""
     options: dict[str, Any] = {"labels": {}} | options_of(config)
     options.pop("colocate_with", None)
+    if FILTERS_KEY in config:
+        options["labels"][FILTERS_LABEL] = config[FILTERS_KEY]
     return options

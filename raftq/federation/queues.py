@@ -40,12 +40,17 @@ from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.clusters.tenancy import create_part
 from raftq.federation.member import MemberClient, log
 from raftq.federation.sending import moving_error
-from raftq.federation.subscriptions import PartSubscriptions, copy_subscriptions, refuse_filter
+from raftq.federation.subscriptions import (
+    PartSubscriptions,
+    check_unfiltered,
+    copy_subscriptions,
+    refuse_filter,
+)
 from raftq.filters import Filter
 from raftq.ids import QueueId
 from raftq.parsing import Duration, parse_choice
 from raftq.placement.federation import Layout, Preference, QueueRecord
-from raftq.queue_options import exported_options
+from raftq.queue_options import FILTERS_KEY, exported_options
 from raftq.task_groups import together
 from raftq.wire import operations as ops
 
@@ -157,6 +162,7 @@ async def extend_dead_letter_queue(
         first = registry.member(queue.layout.slots[0])
         model = await first.describe_queue(name)
         _check_can_split(name, model.config)
+        check_unfiltered(name, model.filters)
         await extend_dead_letter_queue(registry, model.config, [member.name])
         part = await member.run(create_part(first, member, name, exported_options(model.config)))
         await copy_subscriptions(first, member, name, registry.timeout)
@@ -220,6 +226,7 @@ class QueueAdministration:
                 raise InvalidArgument(f"cluster {record.name!r} is draining; choose another")
         members = await self._reach(clusters)
         adopted = await self._on_available(clusters, lambda member: member.get_queue(name))
+        await self._check_adoptable(adopted)
         if len(clusters) > 1:
             for config in options, *(each.options for each in adopted.values()):
                 _check_can_split(name, config)
@@ -245,6 +252,12 @@ class QueueAdministration:
                 with suppress(QueueNotFound):
                     await member.delete_queue(name)
         return await self._confirm(known, requested, prefer, options, exist_ok)
+
+    async def _check_adoptable(self, by_cluster: Mapping[str, QueueSummary]) -> None:
+        for cluster, queue in by_cluster.items():
+            if FILTERS_KEY in queue.config:
+                described = await self._registry.member(cluster).describe_queue(queue.name)
+                check_unfiltered(queue.name, described.filters)
 
     async def _share_subscriptions(
         self, name: str, adopted: MemberClient, new: list[MemberClient]

@@ -1,6 +1,6 @@
 """Gives every part of a queue a subscription before a receiver takes a message from any of them."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -27,6 +27,15 @@ def refuse_filter(filter: Filter | None) -> None:  # noqa: A002
         )
 
 
+def check_unfiltered(queue: str, filtered: Iterable[str]) -> None:
+    """Raises: InvalidArgument if a queue that is to be copied has any `filtered` subscriptions."""
+    if names := sorted(filtered):
+        raise InvalidArgument(
+            f"subscription {names[0]!r} of queue {queue!r} has a filter, which a federation cannot "
+            "copy to another cluster; unsubscribe it first"
+        )
+
+
 async def specs_of(member: MemberClient, queue: str, seconds: float) -> dict[str, SubscriptionSpec]:
     """The subscriptions of a part, by name. Raises: RaftqError."""
     described = await member.call_within(ops.DESCRIBE_QUEUE(name=queue, after=-1), seconds)
@@ -39,10 +48,7 @@ async def specs_of(member: MemberClient, queue: str, seconds: float) -> dict[str
 async def subscribe_like(member: MemberClient, queue: str, spec: SubscriptionSpec) -> None:
     """Give a part a subscription of another. Raises: RaftqError."""
     if spec.filter:
-        raise InvalidArgument(
-            f"subscription {spec.name!r} of queue {queue!r} has a filter, which a federation cannot "
-            "copy to another cluster; unsubscribe it first"
-        )
+        check_unfiltered(queue, [spec.name])
     await member.subscribe(queue, spec.name, expires_after=spec.expires_us / SECOND_US or None)
 
 

@@ -12,6 +12,7 @@ from raftq.client.options import NOTHING, PLAIN, Extras, Shared
 from raftq.errors import RaftqError
 from raftq.ids import ClusterId, Offset, Partition, ProducerId, QueueId
 from raftq.limits import MAX_BATCH_MESSAGES
+from raftq.queue_options import FILTERS_KEY
 from raftq.wire.requests import Published
 
 BATCH_BYTES: Final = 256 * 1024
@@ -20,6 +21,9 @@ other publishers may have to wait behind a whole window of them.
 """
 
 BATCH_MESSAGES: Final = min(MAX_BATCH_MESSAGES, 16_384)
+
+FILTERED_BATCH_MESSAGES: Final = 1_024
+"""In a queue with filters each message takes work, and a node matches a batch without a pause."""
 
 BATCH_SHARE: Final = 4
 """A batch takes at most a quarter of a partition's limit. It is admitted whole or not at all, so a
@@ -43,9 +47,12 @@ def full_at(config: Mapping[str, Any], partitions: int) -> Full:
     def bound(limit: int | None, usual: int) -> int:
         return min(max(limit // partitions // BATCH_SHARE, 1), usual) if limit else usual
 
+    messages = DEFAULT_LIMITS.messages
+    if FILTERS_KEY in config:
+        messages = min(messages, FILTERED_BATCH_MESSAGES)
     return Full(
         bound(config.get("max_bytes"), DEFAULT_LIMITS.size),
-        bound(config.get("max_messages"), DEFAULT_LIMITS.messages),
+        bound(config.get("max_messages"), messages),
     )
 
 

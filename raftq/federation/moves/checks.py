@@ -23,6 +23,7 @@ from raftq.federation.member import MemberClient
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.mirrors.lineage import CURSOR_PREFIX
 from raftq.federation.moves.ending import find_queue
+from raftq.federation.subscriptions import check_unfiltered
 from raftq.ids import Partition
 from raftq.queue_options import ENCODING_OPTIONS, ORDER_OPTIONS
 from raftq.wire import operations as ops
@@ -61,6 +62,7 @@ async def check_move(
     if is_merge or (is_exact and len(sources) > 1):
         first = target if is_merge else sources[0]
         present = await first.run(first.describe_queue(name))
+        check_unfiltered(name, present.filters)
         config, [stats] = present.config, await first.queue_stats(name)
         for row in present.partitions:
             load[row.partition, "max_messages"] = max(s.depth for s in row.subscriptions.values())
@@ -71,6 +73,7 @@ async def check_move(
             await _check_dependents(source, name)
             if is_exact and source is sources[0]:
                 continue
+            check_unfiltered(name, queue.filters)
             if await list_holds(source, name):
                 raise _LossError("it is mirrored; end that with `raftq mirror --remove`")
             _check_queue(queue, redrive=redrive)

@@ -33,6 +33,7 @@ from raftq.federation.copying.origin import ORIGIN_PREFIX
 from raftq.federation.copying.partition import RepublishingCopy
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import MemberClient
+from raftq.federation.subscriptions import check_unfiltered
 from raftq.ids import Partition, QueueId
 from raftq.placement.federation import Destination, Move, Phase, QueueRecord
 from raftq.queue_options import SubscriptionSpec, exported_options
@@ -239,9 +240,11 @@ class RepublishingMove:
             if queue.config.get("retain") == "log":
                 ranges, more = [(first, page["end"])], False
             for begin, *row in sorted(page["subscriptions"]):
-                spec = SubscriptionSpec._make(row)
+                spec = SubscriptionSpec(*row)
                 if spec.name.startswith(_GUARD) or (more and begin > ranges[-1][1]):
                     continue
+                if spec.filter:  # It was created after the move was checked.
+                    check_unfiltered(self._name, [spec.name])
                 for start, stop in ranges:
                     await copy.copy(start, min(stop, begin))
                 await self._subscribe(copy, spec, begin)
@@ -253,7 +256,7 @@ class RepublishingMove:
     async def _subscribe(self, copy: RepublishingCopy, spec: SubscriptionSpec, begin: int) -> None:
         """Start a subscription on the target at the copy of source offset `begin`."""
         of_partition: ops.OfPartition = {"name": self._name, "partition": copy.partition}
-        name, expires = spec
+        name, expires = spec.name, spec.expires_us
         fields = ops.SubscribePartition(
             subscription=name, expires_after=expires, name=self._name, partition=copy.partition
         )

@@ -19,10 +19,12 @@ Rules:
 7. Publishes are refused while the per-message state is at its limit (`state_budget`).
 8. A COMMIT's body holds its conditions, which are checked unless it is a retry. A conflict may rest on publishes
    in flight, so its reply waits for them, without holding back other proposals.
+9. With filters, only wanted messages count against limits, and matching is charged to the apply budget
+   (`filter_admission`). A retry is recognized first, because its original may be older than a filter.
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from raftq import levels
 from raftq.batch import (
@@ -73,7 +75,7 @@ from raftq.queue.commands.removal import ForgetKeys
 from raftq.queue.commands.sweep import Sweep
 from raftq.queue.config import REJECT
 from raftq.queue.consuming.transactions import Transactions
-from raftq.queue.producing import overflow
+from raftq.queue.producing import filter_admission, overflow
 from raftq.queue.producing.apply_budget import (
     ApplyBudget,
     command_micros,
@@ -97,6 +99,7 @@ from raftq.queue.state.producers import (
     possibly_evicted,
     table_full,
 )
+from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.transit import COPYING
 
 _Key = tuple[int, int]
@@ -111,11 +114,21 @@ _Batch = tuple[int, int, Offset, Index, int, int]
 class _Tail:
     """The proposals in flight for one partition. Deleted when there are none."""
 
-    __slots__ = ("fence", "in_flight", "message_bytes", "messages", "next_offset", "producers")
+    __slots__ = (
+        "fence",
+        "in_flight",
+        "message_bytes",
+        "messages",
+        "next_offset",
+        "producers",
+        "unwanted",
+    )
 
     def __init__(self, next_offset: int) -> None:
         self.next_offset = Offset(next_offset)
         self.messages = 0
+        self.unwanted = 0
+        """Those of `messages` that match no filter. Their bytes are left out."""
         self.message_bytes = 0
         self.producers: dict[int, list[_Batch]] = {}
         """Each producer's batches in flight, ascending and all of one epoch."""
@@ -124,9 +137,9 @@ class _Tail:
         """Publishes wait for this index; 0 is none."""
 
 
-_InFlight = tuple[Index, _Key, _Tail, int, int, int, _Batch | None, bool]
-"""An unapplied command: index, partition, tail, message count, bytes, producer id, batch, and whether the
-producer is new to the applied state. A fence has no messages.
+_InFlight = tuple[Index, _Key, _Tail, int, int, int, int, _Batch | None, bool]
+"""An unapplied command: index, partition, tail, message count, unwanted messages, bytes, producer id, batch,
+and whether the producer is new to the applied state. A fence has no messages.
 """
 
 
@@ -138,6 +151,7 @@ class QueueAdmission:
         "_budget",
         "_conditions",
         "_delivers",
+        "_filter_steps",
         "_imported",
         "_in_flight",
         "_log_time",
@@ -160,6 +174,8 @@ class QueueAdmission:
         self._imported: dict[_Key, int] = {}
         """For each import, the offset after its last admitted batch."""
         self._budget = ApplyBudget()
+        self._filter_steps = 0
+        """Of the publish or transaction that is being admitted."""
         self._state_budget = StateBudget(state)
         self._log_time = Micros(0)
         self._new_producers = 0
@@ -180,6 +196,7 @@ class QueueAdmission:
         if self._activation:
             return Later(self._activation)
         self._log_time = log_time
+        self._filter_steps = 0
         try:
             if header and header[0] == PUBLISH:
                 gap = declared_gap(header) if len(header) > STAMP_BYTES else 0
@@ -238,10 +255,11 @@ class QueueAdmission:
 
     def _forget(self, command: _InFlight) -> None:
         """Remove an applied or rolled-back command from the overlay."""
-        at, key, tail, messages, size, number, batch, is_new = command
+        at, key, tail, messages, unwanted, size, number, batch, is_new = command
         tail.in_flight -= 1
         if messages:
             tail.messages -= messages
+            tail.unwanted -= unwanted
             tail.message_bytes -= size
         elif tail.fence == at:
             tail.fence = _NO_INDEX
@@ -286,7 +304,7 @@ class QueueAdmission:
                 return verdict
             stamps.append(verdict.header)
         self._transactions.take(command, stamps, index)
-        micros = 0
+        micros = self._filter_steps // filter_admission.STEPS_PER_MICROSECOND
         for (batch, body), stamp in zip(batches, stamps, strict=True):
             self._conditions.note(batch, body, stamp, index)
             micros += publish_micros(self._state, batch)
@@ -335,7 +353,7 @@ class QueueAdmission:
             tail = self._tails[key] = _Tail(partition.next_offset if partition else 0)
         tail.fence = index
         tail.in_flight += 1
-        self._in_flight.append((index, key, tail, 0, 0, 0, None, False))
+        self._in_flight.append((index, key, tail, 0, 0, 0, 0, None, False))
 
     def _admit_within_budget(self, body: Buffer, index: Index, gap: int) -> Verdict:
         batch = read_header(body)
@@ -345,6 +363,7 @@ class QueueAdmission:
         verdict = self._admit_publish(batch, body, index, gap)
         if isinstance(verdict, Admitted):
             self._conditions.note(batch, body, verdict.header, index)
+            micros += self._filter_steps // filter_admission.STEPS_PER_MICROSECOND
             if micros:
                 self._budget.charge(micros, index)
         return verdict
@@ -377,37 +396,76 @@ class QueueAdmission:
             verdict = self._check_producer(batch, body, partition, tail, gap)
             if verdict is not None:
                 return verdict
+        if partition.filters.matcher is not None:
+            verdict = self._check_filtering(batch, body, partition)
+            if verdict is not None:
+                return verdict
+        return self._admit_new(batch, body, partition, index, size, acks=acks)
+
+    def _check_filtering(self, batch: Header, body: Buffer, partition: Partition) -> Verdict | None:
+        """Add the batch to `_filter_steps`. An error is returned, so that a transaction is rolled back."""
+        if (later := self._budget.wait()) is not None:
+            return later
+        spent = self._filter_steps
+        try:
+            self._filter_steps += filter_admission.checked_steps(
+                partition, batch, body, spent=spent
+            )
+        except RaftqError as refusal:
+            return refusal
+        return None
+
+    def _admit_new(
+        self,
+        batch: Header,
+        body: Buffer,
+        partition: Partition,
+        index: Index,
+        size: int,
+        *,
+        acks: bool,
+    ) -> Verdict:
+        """Admit a valid batch that is no retry, if every limit has room for it."""
+        key = (batch.queue, batch.partition)
+        tail = self._tails.get(key)
+        count = batch.count
+        has_size_limit = partition.config.max_messages or partition.config.max_bytes
         failed: Verdict | None = _too_many_spans(partition)
+        if (failed or has_size_limit) and partition.filters.matcher is not None:
+            count, size, takers = filter_admission.wanted_part(partition, batch, body)
+            failed = _too_many_spans(partition, takers) if takers else None
         if not failed and partition.versions is not None:
             failed = misplaced_key(partition, column(body, batch, "key_hash") or ())
             failed = failed or self._check_key_limit(batch, body, partition.versions, index)
         if not failed and not self._state_budget.has_room(key, batch.count, index):
             failed = self._state_budget.refuse_send(partition, self._log_time, acks=acks)
+        if not failed and has_size_limit and count:
+            failed = self._check_size_limit(count, partition, tail, size)
         if failed:
             return failed
-        if config.max_messages or config.max_bytes:
-            if partition.line.removed and _may_crowd_out_joiner(batch, partition, tail, size):
-                return Busy(
-                    f"queue {batch.queue}, partition {batch.partition} may need its room for the "
-                    "backlog of a new subscription; retry",
-                    retry_after=RETRY_SOON_SECONDS,
-                )
-            full = _full(batch, partition, tail, size)
-            if full is not None:
-                verdict = full
-                if config.overflow != REJECT:
-                    verdict = self._check_overflow(batch, partition, tail, size)
-                if verdict is not None:
-                    return verdict
         if tail is None:
             tail = self._tails[key] = _Tail(partition.next_offset)
-        return Admitted(self._take(batch, key, partition, tail, index, size))
+        return Admitted(self._take(batch, key, partition, tail, index, size, batch.count - count))
 
-    def stamp_plain(self, batch: Header, index: Index) -> bytes | None:
+    def _check_size_limit(
+        self, count: int, partition: Partition, tail: _Tail | None, size: int
+    ) -> Verdict | None:
+        if partition.line.removed and _may_crowd_out_joiner(count, partition, tail, size):
+            return Busy(
+                f"queue {partition.queue}, partition {partition.number} may need its room for the "
+                "backlog of a new subscription; retry",
+                retry_after=RETRY_SOON_SECONDS,
+            )
+        full = _full(count, partition, tail, size)
+        if full is None or partition.config.overflow == REJECT:
+            return full
+        return self._check_overflow(count, partition, tail, size)
+
+    def stamp_plain(self, batch: Header, index: Index, body: Buffer = b"") -> bytes | None:
         """The fast path of `admit`, for an uncompressed batch without option columns: return its stamp.
 
         None means that the caller must use `admit`. That is always so without a producer, or with a size
-        limit or `index_keys`.
+        limit or `index_keys`. Only filters need the `body`.
         """
         key = (batch.queue, batch.partition)
         partition = self._state.partitions.get(key)
@@ -427,36 +485,41 @@ class QueueAdmission:
             return None
         if self._check_producer(batch, b"", partition, tail) is not None:
             return None
+        if partition.filters.matcher is not None:
+            self._filter_steps = 0
+            if self._check_filtering(batch, body, partition) is not None:
+                return None
+            self._budget.charge(self._filter_steps // filter_admission.STEPS_PER_MICROSECOND, index)
         if tail is None:
             tail = self._tails[key] = _Tail(partition.next_offset)
         size = batch.payload_bytes - columns_bytes(batch.flags, batch.count)
         return self._take(batch, key, partition, tail, index, size)
 
     def _check_overflow(
-        self, batch: Header, partition: Partition, tail: _Tail | None, size: int
+        self, count: int, partition: Partition, tail: _Tail | None, size: int
     ) -> QueueFull | Later | None:
         """Validate a batch that fits only by evicting older messages; None if it certainly will."""
         messages, message_bytes = 0, 0
         if tail is not None:
-            messages += tail.messages
+            messages += tail.messages - tail.unwanted
             message_bytes += tail.message_bytes
         for _, header in self._delivers:
             deliver = decode(header)
             if isinstance(deliver, TakeLeases):
-                if deliver.queue == batch.queue:
+                if deliver.queue == partition.queue:
                     messages += deliver.max_messages
                     message_bytes += MAX_BATCH_BYTES
                 continue
             assert isinstance(deliver, Deliver), "only deliveries are noted"
             for taker in deliver.takers:
-                if taker.queue == batch.queue:
+                if taker.queue == partition.queue:
                     messages += taker.max_messages
                     # The first message of a receive may be longer than it asked for.
                     message_bytes += max(taker.max_bytes, MAX_BATCH_BYTES)
         full = None
         for held_messages, held_bytes in overflow.held_bounds(partition):
             taken = (messages + held_messages, message_bytes + held_bytes)
-            full = _over(batch.count, partition, *taken, size)
+            full = _over(count, partition, *taken, size)
             if full is None:
                 return None
         in_flight = self._last_in_flight()
@@ -469,12 +532,20 @@ class QueueAdmission:
         )
 
     def _take(
-        self, batch: Header, key: _Key, partition: Partition, tail: _Tail, index: Index, size: int
+        self,
+        batch: Header,
+        key: _Key,
+        partition: Partition,
+        tail: _Tail,
+        index: Index,
+        size: int,
+        unwanted: int = 0,
     ) -> bytes:
         """Add the batch to the overlay, and return its stamp."""
         base_offset, count = tail.next_offset, batch.count
         tail.next_offset = Offset(base_offset + count)
         tail.messages += count
+        tail.unwanted += unwanted
         tail.message_bytes += size
         tail.in_flight += 1
         number, is_new = batch.producer, False
@@ -488,7 +559,7 @@ class QueueAdmission:
                 self._new_producers += is_new
             else:
                 batches.append(entered)
-        self._in_flight.append((index, key, tail, count, size, number, entered, is_new))
+        self._in_flight.append((index, key, tail, count, unwanted, size, number, entered, is_new))
         return encode_stamp(batch.queue, batch.partition, base_offset, count, partition.arrival)
 
     def _check_key_limit(
@@ -555,6 +626,8 @@ class QueueAdmission:
 
 def foreseen_refusal(partition: Partition, *, count: int, size: int) -> QueueFull | None:
     """The error for a new batch that does not fit the applied state, whatever is in flight."""
+    if partition.filters.matcher is not None:
+        return None  # Only the headers tell which messages count.
     refusal = _too_many_spans(partition)
     if refusal is not None:
         return refusal
@@ -577,8 +650,11 @@ def _window_full(batch: Header) -> Busy:
     )
 
 
-def _too_many_spans(partition: Partition) -> QueueFull | None:
-    """Publishes are refused, and never a nack: a worker could do nothing with that error."""
+def _too_many_spans(partition: Partition, takers: Iterable[Subscription] = ()) -> QueueFull | None:
+    """Publishes are refused, and never a nack: a worker could do nothing with that error.
+
+    `takers` are the subscriptions that would get messages; by default, all.
+    """
     backlog = partition.sizes.end_offset - partition.line.needed_from
     if backlog < MAX_FAILED_SPANS and backlog < MAX_TIMED_SPANS:
         return None
@@ -588,7 +664,7 @@ def _too_many_spans(partition: Partition) -> QueueFull | None:
             f"{MAX_TIMED_SPANS} messages with their own due time, expiry or timestamp; consume or "
             "purge some, or add partitions"
         )
-    for each in partition.subscriptions.values():
+    for each in takers or partition.subscriptions.values():
         if each.failed_spans >= MAX_FAILED_SPANS:
             return QueueFull(
                 f"queue {partition.queue}, partition {partition.number} has reached the limit of "
@@ -599,26 +675,24 @@ def _too_many_spans(partition: Partition) -> QueueFull | None:
     return None
 
 
-def _full(batch: Header, partition: Partition, tail: _Tail | None, size: int) -> QueueFull | None:
+def _full(count: int, partition: Partition, tail: _Tail | None, size: int) -> QueueFull | None:
     messages, message_bytes = partition.backlog.messages, partition.backlog.message_bytes
     if tail is not None:
-        messages += tail.messages
+        messages += tail.messages - tail.unwanted
         message_bytes += tail.message_bytes
-    return _over(batch.count, partition, messages, message_bytes, size)
+    return _over(count, partition, messages, message_bytes, size)
 
 
-def _may_crowd_out_joiner(
-    batch: Header, partition: Partition, tail: _Tail | None, size: int
-) -> bool:
+def _may_crowd_out_joiner(count: int, partition: Partition, tail: _Tail | None, size: int) -> bool:
     """Ticks add the backlog of a joining subscription whatever the limits, so its room must stay free."""
     starts = [each.start for each in partition.subscriptions.values() if each.is_joining]
     if not starts:
         return False
     messages, message_bytes = partition.may_count_again(max(min(starts), partition.line.earliest))
     if tail is not None:
-        messages += tail.messages
+        messages += tail.messages - tail.unwanted
         message_bytes += tail.message_bytes
-    return not partition.has_room(messages + batch.count, message_bytes + size)
+    return not partition.has_room(messages + count, message_bytes + size)
 
 
 def _over(

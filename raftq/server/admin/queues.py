@@ -38,6 +38,7 @@ from raftq.server.routing.metadata_changes import LEADERLESS
 from raftq.server.routing.request import Request
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.group_health import GroupHealth
+from raftq.server.subscriptions import filter_label
 from raftq.wire import cbor
 from raftq.wire import operations as ops
 
@@ -76,6 +77,9 @@ class QueueOperations:
         if metadata.queue_by_name(name) is None:
             await self._wait_for_turn(call)
             colocation.check_neighbor(metadata, request.principal, config)
+        if (present := metadata.queue_by_name(name)) is not None and present.state != "deleting":
+            # A program that declares its queue at each start must not fail once that has a filter.
+            config = filter_label.with_names_of(config, present.config)
         creator = creator_of(request, metadata)
         if (named := fields.get("creator")) is not None:
             if creator and not request.principal.may("admin"):
@@ -135,7 +139,8 @@ class QueueOperations:
     ) -> ops.QueueDefinition:
         name, old = present.name, QueueConfig.from_map(present.config)
         new = old.updated(changes)
-        config, user = new.to_map(), _forwarding_user(call, changes)
+        config = filter_label.with_names_of(new.to_map(), present.config)
+        user = _forwarding_user(call, changes)
         if levels.FAIR_QUEUES.at(call.metadata.level):
             await _check_cost(call, present, old, new)
         if old.index_keys and old.is_log and not new.is_log:

@@ -216,7 +216,7 @@ class CoalescedPublishes:
         commands: list[Command] = []
         ordinary: list[_Member] = []
         for member in members:
-            stamp = admission.stamp_plain(member.header, index)
+            stamp = admission.stamp_plain(member.header, index, member.body)
             if stamp is None:
                 ordinary.append(member)
             else:

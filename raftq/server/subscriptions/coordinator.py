@@ -17,7 +17,7 @@ Rules:
 3. The goal "complete" never creates a subscription that no partition has. Otherwise a receiver that is
    still running would bring back one that was deleted.
 4. A receive never creates a subscription whose name has had a filter. It knows no filter, so its consumer
-   would get every message.
+   would get every message. The metadata records the name first, since partitions can be lost (`filter_label.py`).
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -36,6 +36,7 @@ from raftq.errors import (
 from raftq.host import Group
 from raftq.ids import QueueId
 from raftq.metadata import Queue
+from raftq.metadata.commands import UpdateQueue
 from raftq.queue.administration.operations import still_joining
 from raftq.queue_options import SubscriptionSpec
 from raftq.server.compat.subscriptions import change_directly
@@ -45,7 +46,7 @@ from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.fan_out import by_group
 from raftq.server.routing.locks import Locks
 from raftq.server.routing.server_call import ServerCall
-from raftq.server.subscriptions import plan
+from raftq.server.subscriptions import filter_label, plan
 from raftq.server.subscriptions.filtered import check_same_filter
 from raftq.server.subscriptions.plan import Copy, Step
 from raftq.wire import operations as ops
@@ -135,10 +136,11 @@ class SubscriptionCoordinator:
     def __init__(self, renew: Callable[[Group, QueueId, str], Awaitable[None]]) -> None:
         self._renew = renew
         self._locks = Locks[tuple[QueueId, str]]()
+        self._label_locks = Locks[QueueId]()
 
     @serves(ops.CHANGE_SUBSCRIPTION)
     async def _change(self, call: ServerCall, fields: ops.ChangeSubscription) -> ops.Empty:
-        change = _Change(call, fields)
+        change = _Change(call, fields, self._label_locks)
         queue = fields["queue"]
         name = change.spec.name
         if self._locks.is_held((queue, name)):
@@ -164,7 +166,11 @@ class SubscriptionCoordinator:
 class _Change:
     """One request to change a subscription."""
 
-    def __init__(self, call: ServerCall, fields: ops.ChangeSubscription) -> None:
+    def __init__(
+        self, call: ServerCall, fields: ops.ChangeSubscription, label_locks: Locks[QueueId]
+    ) -> None:
+        self._call = call
+        self._label_locks = label_locks
         self._cluster = call.cluster
         self._entropy = call.context.environment.entropy
         self._fields = fields
@@ -200,6 +206,8 @@ class _Change:
                 self._check_filter(step, surveys)
             if step is None:
                 return
+            if step.action == "create" and self.spec.filter:
+                await self._record_name()
             change = self._like_existing(surveys)
             # A partition that has the maximum number of cursors has no room for a marker. Rather than
             # fail, the change is made there directly, in a round of its own. `split.step` has the others.
@@ -231,12 +239,31 @@ class _Change:
             check_same_filter(self._queue.name, self.spec, existing)
             return
         was_filtered = any(survey.get("was_filtered") for survey in surveys)
+        was_filtered |= filter_label.has_name(self._latest_queue().config, self.spec.name)
         if was_filtered and self._fields.get("is_implicit"):  # Rule 4.
             raise InvalidArgument(
                 f"the subscription {self.spec.name!r} of queue {self._queue.name!r} has ended or never "
                 "existed, and a receive does not create one that may have had a filter; "
                 "subscribe again, with the filter if it needs one"
             )
+
+    def _latest_queue(self) -> Queue:
+        return _queue(self._call.context, self._queue.queue)
+
+    async def _record_name(self) -> None:
+        """Apply rule 4. Without the lock, all but one of several updates would fail on the queue's version."""
+        async with self._label_locks.hold(self._queue.queue):
+            queue = self._latest_queue()
+            if filter_label.has_name(queue.config, self.spec.name):
+                return
+
+            def is_applied() -> bool:
+                found = self._call.metadata.queue_by_id(queue.queue)
+                return found is None or (found.version > queue.version and found.state == "active")
+
+            config = filter_label.with_name(queue.config, self.spec.name)
+            await self._cluster.propose(UpdateQueue(queue.name, config, queue.version))
+            await self._call.until(is_applied)
 
     def _choose_token(self, copies: Sequence[Copy]) -> None:
         """Draw a token for the first step, and a new one if a copy has that of another coordinator.

@@ -1,0 +1,61 @@
+"""What admission must know of a batch for a partition with filters: its cost, and who wants it.
+
+Only the leader uses this, so the limit and the estimates can change without a feature level.
+"""
+
+from functools import reduce
+from itertools import compress
+from operator import or_
+from typing import Final, NamedTuple
+
+from raftq.batch import Buffer, Header
+from raftq.errors import MessageTooLarge
+from raftq.queue.producing import filtering
+from raftq.queue.producing.publish import message_sizes
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+
+MAX_FILTER_STEPS: Final = 400_000
+"""Of one batch or transaction, which every replica applies without a pause."""
+STEPS_PER_MICROSECOND: Final = 2
+_STEPS_PER_SUBSCRIPTION: Final = 4
+"""Each subscription takes or discards a batch, however small that is."""
+
+
+class Wanted(NamedTuple):
+    """The part of a batch that counts against limits, and the subscriptions that get any of it."""
+
+    messages: int
+    message_bytes: int
+    subscriptions: list[Subscription]
+
+
+def checked_steps(partition: Partition, batch: Header, body: Buffer, *, spent: int) -> int:
+    """The steps of filtering a batch. Earlier batches of its transaction have `spent` some.
+
+    Raises: MessageTooLarge; ProtocolError if its headers cannot be read, since nobody would get it.
+    """
+    allowed = MAX_FILTER_STEPS - spent
+    steps = len(partition.subscriptions) * _STEPS_PER_SUBSCRIPTION
+    steps += filtering.work(partition, batch, body, allowed)
+    if steps > allowed:
+        raise MessageTooLarge(
+            f"matching these messages against the filters of queue {batch.queue} would take too "
+            "long; send fewer at once, or give them fewer or shorter headers"
+        )
+    return steps
+
+
+def wanted_part(partition: Partition, batch: Header, body: Buffer) -> Wanted:
+    """Its bytes are exact only in a queue with `max_bytes`, the one kind that needs them."""
+    masks = filtering.masks_of(partition, batch, body)
+    messages = len(masks) - masks.count(0)
+    _, sizes = message_sizes(batch, body, partition.config)
+    if len(sizes) == batch.count:
+        message_bytes = sum(compress(sizes, masks))
+    else:
+        message_bytes = sum(sizes) * messages // batch.count
+    takers = reduce(or_, set(masks))
+    numbered = enumerate(partition.subscriptions.values())
+    subscriptions = [subscription for bit, subscription in numbered if takers >> bit & 1]
+    return Wanted(messages, message_bytes, subscriptions)
