@@ -95,6 +95,12 @@ class Clients:
             shared.holders -= 1
             shared.used_at = time.monotonic()
 
+    @asynccontextmanager
+    async def for_gateway(self) -> AsyncIterator[GatewayClient]:
+        """A client with the gateway's permissions. Unlike `own`, it reaches a federation's queues."""
+        with self.for_user((await self._whoami()).name) as client:
+            yield client
+
     async def _list_user_names(self) -> tuple[float, set[str | None]]:
         return time.monotonic(), {each.name for each in await self.own.list_users()}
 

@@ -32,7 +32,14 @@ class GatewayClient(QueueClient[Message], Protocol):
     async def whoami(self) -> User: ...
     async def list_users(self) -> list[User]: ...
     async def grant(self, user: str, permissions: Iterable[str], *, queues: str) -> None: ...
-    async def revoke(self, user: str, permissions: Iterable[str], *, queues: str) -> None: ...
+    async def revoke(
+        self,
+        user: str,
+        permissions: Iterable[str],
+        *,
+        queues: str,
+        keep_subscriptions: bool = False,
+    ) -> None: ...
 
 
 class GatewayFederatedClient(AsyncFederatedClient):
@@ -52,9 +59,18 @@ class GatewayFederatedClient(AsyncFederatedClient):
         for client in (self._registry.home, *await self._parts(queues)):
             await client.grant(user, permissions, queues=queues)
 
-    async def revoke(self, user: str, permissions: Iterable[str], *, queues: str) -> None:
+    async def revoke(
+        self,
+        user: str,
+        permissions: Iterable[str],
+        *,
+        queues: str,
+        keep_subscriptions: bool = False,
+    ) -> None:
         for client in (self._registry.home, *await self._parts(queues)):
-            await client.revoke(user, permissions, queues=queues)
+            await client.revoke(
+                user, permissions, queues=queues, keep_subscriptions=keep_subscriptions
+            )
 
     async def find_original(
         self, queue: str, *, key: bytes, dedup_id: str, compares_key: bool

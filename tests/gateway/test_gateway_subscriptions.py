@@ -134,7 +134,7 @@ def test_no_operation_on_a_subscription_changes_the_queue(site, sqs, name, subsc
         with refused("UnsupportedOperation"):
             operation(QueueUrl=url, **fields)
     with refused("ResourceNotFoundException"):
-        sqs.start_message_move_task(SourceArn=attributes_of(sqs, url)["QueueArn"] + "~billing")
+        sqs.start_message_move_task(SourceArn=attributes_of(sqs, url)["QueueArn"] + "~missing")
     assert site.native.get_queue(name) == before
     assert counts(sqs, queue) == [0, 0]
 

@@ -158,7 +158,7 @@ def peek(
             raise InvalidArgument(f"queue {name!r} has no such dead letter at {number}/{first}")
         finder = JobFinder(client)
         return [
-            _dead_letter_map(letter, with_body=True) | await _job_fields(finder, letter)
+            _dead_letter_map(letter, with_body=True) | await _job_fields(client, finder, letter)
             for letter in letters
         ]
 
@@ -246,13 +246,16 @@ def purge(
     print_result(as_json, text, name=name, subscription=subscription, purged=purged)
 
 
-async def _job_fields(finder: JobFinder, letter: DeadLetter) -> dict[str, str]:
+async def _job_fields(client: AsyncClient, finder: JobFinder, letter: DeadLetter) -> dict[str, str]:
     """A job's readable arguments, and its traceback if one is stored."""
     call, job_id = call_in(letter.body), job_id_of(letter)
     if call is None or job_id is None:
         return {}
     fields = {"arguments": f"({arguments_text(call)})"}
     with suppress(RaftqError):
+        # Finding the record reads the log, which a grant on a subscription does not allow.
+        if not (await client.whoami()).may("receive", letter.queue):
+            return fields
         record = (await finder.by_id(job_id)).record
         if record is not None and record.trace:
             fields["traceback"] = record.trace

@@ -109,6 +109,8 @@ class SqsCall:
     lease_changer: LeaseChanger = field(default_factory=LeaseChanger)
     response_claim: Claim = field(default_factory=lambda: Claim(Memory().responses, Owner(None)))
     """The memory that the response takes."""
+    own_client: Callable[[], AbstractAsyncContextManager[GatewayClient]] | None = None
+    """Opens a client with the gateway's permissions, to record what the caller was allowed to do."""
     warning: str = ""
     """For the response's header `x-raftq-warning`."""
     queue_name: str | None = None

@@ -146,6 +146,7 @@ class SqsEndpoint:
                 self._pollers,
                 self._lease_changer,
                 progress.response_claim,
+                own_client=self._clients.for_gateway,
             )
             if is_json:
                 fields = requests.decode_json(progress.operation, body or b"{}")

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from raftq.client.message import Message
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.federation import partition_name
+from raftq.gateway.sqs import subscription_moves
 from raftq.gateway.sqs.call import Json, RequestShape, SqsCall, fetch
 from raftq.gateway.sqs.content import DEAD, SYSTEM, Headers
 from raftq.gateway.sqs.errors import SqsError, check_range, invalid, translate
@@ -208,6 +209,10 @@ class _Start(RequestShape):
 async def start_message_move_task(call: SqsCall, request: _Start) -> Json:
     rate = request.max_number_of_messages_per_second
     check_range("MaxNumberOfMessagesPerSecond", rate, 1, 500)
+    if subscription_moves.is_subscription(call, request.source_arn):
+        return await subscription_moves.start(
+            call, request.source_arn, request.destination_arn, rate
+        )
     source = await _resource(call, call.name_in_arn(request.source_arn))
     call.require_key(source)
     if not (origins := await call.sources_of(source)):
@@ -245,6 +250,8 @@ class _List(RequestShape):
 
 async def list_message_move_tasks(call: SqsCall, request: _List) -> Json:
     check_range("MaxResults", request.max_results, 1, HISTORY)
+    if subscription_moves.is_subscription(call, request.source_arn):
+        return await subscription_moves.list_latest(call, request.source_arn)
     source = await _resource(call, call.name_in_arn(request.source_arn))
     results, prefix = [], request.source_arn.removesuffix(source.name)
     for task in _tasks(source)[: request.max_results]:

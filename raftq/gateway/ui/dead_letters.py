@@ -19,8 +19,8 @@ async def page(visit: Visit, params: Params) -> Context:
     """A page of dead letters, starting in `partition` after the offset `after`."""
     context = await pages.queue_context(visit, params)
     client, name, subscription = visit.client, params["name"], context["subscription"]
-    may_peek = visit.user.may("receive", name)
-    if not may_peek and not visit.user.may("manage", name):
+    may_peek = visit.user.may("receive", name, subscription)
+    if not may_peek and not visit.user.may("manage", name, subscription):
         raise AccessDenied("dead letters need the receive or manage permission")
     first, after = integer(params, "partition") or 0, integer(params, "after")
     description = await client.describe_queue(name, subscription=subscription)

@@ -20,7 +20,7 @@ from raftq.gateway.ui.sampler import Sampler
 from raftq.gateway.ui.samples import FIELDS, Point
 from raftq.gateway.ui.visit import Context, Params, Visit
 from raftq.queue_options import KEY_OPTIONS
-from raftq.security.permissions import NOBODY
+from raftq.security.permissions import NOBODY, SUBSCRIPTION_PERMISSIONS, User
 from raftq.wire import operations as ops
 from raftq.wire.operations import Status
 
@@ -208,6 +208,16 @@ def _usual_subscription(queue: QueueStats) -> str:
     return DEFAULT_SUBSCRIPTION if DEFAULT_SUBSCRIPTION in names or not names else min(names)
 
 
+def _own_part(user: User, queue: QueueStats) -> QueueStats:
+    """The queue with only the subscriptions that the user may use, if there are any."""
+    own = {
+        name: stats
+        for name, stats in queue.subscriptions.items()
+        if any(user.may(each, queue.name, name) for each in SUBSCRIPTION_PERMISSIONS)
+    }
+    return replace(queue, subscriptions=own) if own else queue
+
+
 async def queue_context(
     visit: Visit, params: Params, choose: Callable[[QueueStats], str] = _usual_subscription
 ) -> Context:
@@ -219,7 +229,7 @@ async def queue_context(
     if lost_target := await _lost_target(visit, stats):
         stats = replace(stats, dead_letter_queue=None)
     names = stats.subscriptions
-    subscription = params.get("subscription", choose(stats))
+    subscription = params.get("subscription", choose(_own_part(visit.user, stats)))
     if names and subscription not in names:
         raise InvalidArgument(f"queue {stats.name!r} has no subscription {subscription!r:.100}")
     totals = _totals([stats], [names[subscription]] if names else [])
@@ -252,7 +262,7 @@ async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
     context["is_only_read"] = is_only_read(context["queue"], subscription)
     if context["is_only_read"]:
         context["totals"] = _totals([shown], [shown.subscriptions[subscription]])
-    may_receive = visit.user.may("receive", name)
+    may_receive = visit.user.may("receive", name, subscription)
     findings = ops.Findings(reasons=[])
     if may_receive:
         request = ops.WHY(name=name, subscription=subscription)
@@ -263,8 +273,9 @@ async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
     if not context["queue"].unavailable_partitions:
         description = await client.describe_queue(name, subscription=subscription)
         if may_receive and not (description.restoring_from or description.is_standby):
-            lags = await lags_among_removed(client, description)
-            cursors = cursor_rows(description, await client.cursors(name), lags)
+            if visit.user.may("receive", name):
+                lags = await lags_among_removed(client, description)
+                cursors = cursor_rows(description, await client.cursors(name), lags)
             if description.ready and not _BY_KEY.isdisjoint(description.config):
                 keys = await client.largest_keys(name, subscription=subscription)
     points = await sampler.read([context["queue"]], subscription)

@@ -175,7 +175,13 @@ def _overview(params: Params, done: str) -> str:
     return queue_url(params["name"], subscription=subscription, done=done)
 
 
-async def confirmation(visit: Visit, params: Params) -> Context:
+async def purge_form(visit: Visit, params: Params) -> Context:
+    context = await queue_context(visit, params)
+    visit.require("manage", params["name"], context["subscription"])
+    return context
+
+
+async def delete_form(visit: Visit, params: Params) -> Context:
     visit.require("manage", params["name"])
     summary = await visit.client.get_queue(params["name"])
     context, is_log = await queue_context(visit, params), summary.config.get("retain") == "log"

@@ -15,7 +15,7 @@ from raftq.gateway.ui.queue_settings import grouped
 from raftq.limits import KIB
 from raftq.plurals import counted
 from raftq.redaction import redact
-from raftq.security.permissions import User
+from raftq.security.permissions import User, names_subscription
 
 SECURITY_HEADERS: Final = {
     "Content-Security-Policy": (
@@ -44,7 +44,9 @@ def jobs_url(page: str = "", **query: object) -> str:
 
 def may_create(user: User) -> bool:
     """Whether the user may create a queue of some name."""
-    return user.may("admin") or any(each.permission == "manage" for each in user.grants)
+    return user.may("admin") or any(
+        each.permission == "manage" and not names_subscription(each.queues) for each in user.grants
+    )
 
 
 def preview(value: object, limit: int = _PREVIEW_LENGTH) -> str:
@@ -125,6 +127,7 @@ def _templates(prefix: str) -> Environment:
         redact=redact,
         split_commands=_split_commands,
     )
+    templates.tests["subscription_pattern"] = names_subscription
     templates.globals.update(
         prefix=prefix,
         queue_url=prefixed_queue_url,

@@ -9,7 +9,7 @@ from raftq.errors import InvalidArgument
 from raftq.gateway.ui.forms import integer, require_confirmation
 from raftq.gateway.ui.sessions import VisitorSessions
 from raftq.gateway.ui.visit import Context, Params, Reveal, Visit
-from raftq.security.permissions import CLUSTER_PERMISSIONS, PERMISSIONS
+from raftq.security.permissions import CLUSTER_PERMISSIONS, PERMISSIONS, names_subscription
 
 USERS_PER_PAGE: Final = 50
 
@@ -73,7 +73,8 @@ async def grant(visit: Visit, params: Params) -> str:
         await visit.client.grant(params["name"], of_queues, queues)
     if of_cluster := [each for each in chosen if each in CLUSTER_PERMISSIONS]:
         await visit.client.grant(params["name"], of_cluster)
-    return user_url(params["name"], "granted")
+    is_opt_in = bool(of_queues) and names_subscription(queues)
+    return user_url(params["name"], "subscription_granted" if is_opt_in else "granted")
 
 
 async def revoke(visit: Visit, params: Params) -> str:

@@ -37,9 +37,11 @@ class Visit:
     token: str
     call: SqsCall
 
-    def require(self, permission: str, queue: str | None = None) -> None:
+    def require(
+        self, permission: str, queue: str | None = None, subscription: str | None = None
+    ) -> None:
         """Refuse a form that could not be submitted. Raises: AccessDenied."""
-        if not self.user.may(permission, queue):
+        if not self.user.may(permission, queue, subscription):
             where = f" on queue {queue!r}" if queue else ""
             raise AccessDenied(f"this page needs the {permission} permission{where}")
 

@@ -1,0 +1,96 @@
+"""Move tasks whose source is a subscription. They redrive its own dead letters in place.
+
+Such a task is complete when its request returns. Tools still poll for its end, on any gateway, so it
+leaves a record in a label of the queue. The gateway writes that label as itself, because a grant on
+a subscription does not allow it. A queue has few labels, so only the latest records are kept.
+"""
+
+import time
+from contextlib import nullcontext, suppress
+from typing import Final
+
+import msgspec
+
+from raftq.errors import QueueNotFound, RaftqError
+from raftq.gateway.sqs.call import Json, SqsCall
+from raftq.gateway.sqs.errors import SqsError, invalid
+from raftq.gateway.sqs.sqs_queue import RESERVED, SqsQueue
+from raftq.gateway.sqs.subscriptions import SEPARATOR, SqsSubscription, require_existing
+
+_RECORDS_MAX: Final = 5
+_PREFIX: Final = "Redriven:"
+
+
+class _Record(msgspec.Struct, array_like=True, frozen=True):
+    started_ms: int
+    moved: int
+
+
+def is_subscription(call: SqsCall, arn: str) -> bool:
+    return SEPARATOR in call.name_in_arn(arn)
+
+
+async def start(call: SqsCall, arn: str, destination_arn: str | None, rate: int | None) -> Json:
+    source, sqs_name = await _source(call, arn), call.name_in_arn(arn)
+    if rate is not None or call.name_in_arn(destination_arn or arn) != sqs_name:
+        raise invalid(
+            "A subscription's dead letters are redriven in place and at once; leave out "
+            "DestinationArn and MaxNumberOfMessagesPerSecond."
+        )
+    started_ms = int(time.time() * 1000)
+    redriven = await call.client.redrive(source.queue.name, subscription=source.name)
+    if target := source.queue.dead_letter_queue:
+        call.warning = f"Letters that were forwarded to {target} need a move task from that queue."
+    try:
+        await _store(call, source, _Record(started_ms, redriven.count))
+    except RaftqError:
+        call.warning = "The letters were redriven, but the task could not be recorded."
+    return {"TaskHandle": f"move:{started_ms}:{sqs_name}"}
+
+
+async def list_latest(call: SqsCall, arn: str) -> Json:
+    source = await _source(call, arn)
+    record = _records(source.queue).get(source.name)
+    if record is None:
+        return {"Results": []}
+    task = {
+        "Status": "COMPLETED",
+        "SourceArn": arn,
+        "ApproximateNumberOfMessagesMoved": record.moved,
+        "ApproximateNumberOfMessagesToMove": record.moved,
+        "StartedTimestamp": record.started_ms,
+    }
+    return {"Results": [task]}
+
+
+async def _source(call: SqsCall, arn: str) -> SqsSubscription:
+    try:
+        source = await call.subscription(call.name_in_arn(arn))
+        await require_existing(call.client, source)
+    except QueueNotFound:
+        raise SqsError(
+            "ResourceNotFoundException",
+            "The resource that you specified for the SourceArn parameter doesn't exist.",
+        ) from None
+    return source
+
+
+def _records(queue: SqsQueue) -> dict[str, _Record]:
+    """The latest task of each subscription."""
+    records = {}
+    for name, text in queue.settings(_PREFIX).items():
+        with suppress(msgspec.DecodeError):
+            records[name] = msgspec.json.decode(text, type=_Record)
+    return records
+
+
+async def _store(call: SqsCall, source: SqsSubscription, record: _Record) -> None:
+    others = _records(source.queue)
+    others.pop(source.name, None)
+    newest_first = sorted(others, key=lambda name: -others[name].started_ms)
+    dropped = newest_first[_RECORDS_MAX - 1 :]
+    changes: dict[str, str | None] = {RESERVED + _PREFIX + name: None for name in dropped}
+    changes[RESERVED + _PREFIX + source.name] = msgspec.json.encode(record).decode()
+    opening = call.own_client() if call.user and call.own_client else nullcontext(call.client)
+    async with opening as client:
+        await client.update_labels(source.queue.name, changes)
