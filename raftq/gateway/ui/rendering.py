@@ -11,6 +11,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from raftq.calls.reading import call_in, listed_task
 from raftq.calls.seen import arguments_text, cause_of_letter, job_id_of, value_text
+from raftq.client.filter_text import filter_as_text
 from raftq.gateway.ui.queue_settings import grouped
 from raftq.limits import KIB
 from raftq.plurals import counted
@@ -112,6 +113,7 @@ def _templates(prefix: str) -> Environment:
     )
     templates.filters.update(
         preview=preview,
+        filter_text=filter_as_text,
         task_name=listed_task,
         call=call_in,
         job_id=job_id_of,
