@@ -11,9 +11,11 @@ from typing import Final
 
 from xxhash import xxh3_64_hexdigest
 
+from raftq.client.transport.paging import fetch_pages
 from raftq.errors import AccessDenied, RaftqError
 from raftq.federation.member import MemberClient
-from raftq.placement.federation import SUBSCRIBED_PREFIX, Layout
+from raftq.placement.federation import Layout, subscription_note_prefix
+from raftq.security.permissions import names_subscription
 from raftq.task_groups import together
 from raftq.wire import operations as ops
 
@@ -26,7 +28,8 @@ class SubscriptionNote:
 
     def __init__(self, queue: str, subscription: str, layout: Layout) -> None:
         self._queue = queue
-        self._prefix = f"{SUBSCRIBED_PREFIX}{xxh3_64_hexdigest(subscription.encode())}-"
+        self._subscription = subscription
+        self._prefix = subscription_note_prefix(subscription)
         parts = ",".join(f"{cluster}={part}" for cluster, part in sorted(layout.parts.items()))
         self._cursor = self._prefix + xxh3_64_hexdigest(parts.encode())
 
@@ -34,7 +37,8 @@ class SubscriptionNote:
         """A part that does not respond counts as one without the note."""
         for member in members:
             with suppress(RaftqError):
-                if self._cursor in await member.run(member.cursors(self._queue)):
+                scope = await member.run(self._scope(member))
+                if self._cursor in await member.run(self._cursors(member, scope)):
                     return True
         return False
 
@@ -42,14 +46,17 @@ class SubscriptionNote:
         """A failure is ignored: without the note, `subscribe` only needs every part."""
 
         async def write_in(member: MemberClient) -> None:
-            cursors = await member.cursors(self._queue)
+            scope = await self._scope(member)
+            cursors = await self._cursors(member, scope)
             notes = self._notes_among(cursors)
             if self._cursor not in notes and len(cursors) < _CROWDED:
                 await member.call(
-                    ops.COMMIT_CURSOR(name=self._queue, cursor=self._cursor, partition=0, offset=0)
+                    ops.COMMIT_CURSOR(
+                        name=self._queue, cursor=self._cursor, partition=0, offset=0, **scope
+                    )
                 )
             for outdated in sorted(notes - {self._cursor}):
-                await member.drop_cursor(self._queue, outdated)
+                await member.call(ops.DROP_CURSOR(name=self._queue, cursor=outdated, **scope))
 
         for each in members:
             with suppress(RaftqError):
@@ -59,15 +66,27 @@ class SubscriptionNote:
         """Raises: RaftqError."""
 
         async def drop_in(member: MemberClient) -> None:
+            scope = await self._scope(member)
             try:
-                notes = self._notes_among(await member.cursors(self._queue))
+                notes = self._notes_among(await self._cursors(member, scope))
             except AccessDenied:  # A user who may only manage the queue cannot list its cursors.
                 notes = {self._cursor}
             for cursor in sorted(notes):
                 with suppress(AccessDenied):  # An older node does not let that user drop one.
-                    await member.drop_cursor(self._queue, cursor)
+                    await member.call(ops.DROP_CURSOR(name=self._queue, cursor=cursor, **scope))
 
         await together(map(drop_in, members))
+
+    async def _scope(self, member: MemberClient) -> ops.OfNotes:
+        """The field that a grant on a subscription needs. A cluster without such grants may not know it."""
+        user = await member.whoami()
+        if any(names_subscription(each.queues) for each in user.grants):
+            return {"notes_of": self._subscription}
+        return {}
+
+    async def _cursors(self, member: MemberClient, scope: ops.OfNotes) -> set[str]:
+        pages = await fetch_pages(member.call, ops.CURSORS(name=self._queue, **scope))
+        return {name for page in pages for name in page["cursors"]}
 
     def _notes_among(self, cursors: Iterable[str]) -> set[str]:
         """This note, and the outdated ones that were written when the queue had other parts."""

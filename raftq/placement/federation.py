@@ -144,6 +144,11 @@ def note_cursors(home: str, cluster: ClusterRecord, layout: Layout) -> list[str]
     return [f"{NOTE_PREFIX}{at}-of-{rest}" for at in own or ["none"]]
 
 
+def subscription_note_prefix(subscription: str) -> str:
+    """Begins the cursors in which a part notes that every part has this subscription."""
+    return f"{SUBSCRIBED_PREFIX}{xxh3_64_hexdigest(subscription.encode())}-"
+
+
 def unknown_cluster(name: object, known: Iterable[str]) -> InvalidArgument:
     return InvalidArgument(
         f"unknown cluster {name!r:.100} (registered: {', '.join(sorted(known)) or 'none':.300}); "

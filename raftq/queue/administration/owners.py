@@ -12,6 +12,7 @@ from raftq.queue.consuming.session_commands import open_session
 from raftq.queue.effects import Result
 from raftq.queue.replies import ProducerOpened, SessionOpened
 from raftq.queue.state.group import State
+from raftq.queue.state.sessions import Session
 from raftq.queue.state.transit import FENCED, VERIFIED
 from raftq.security.permissions import NODE_USER
 
@@ -53,6 +54,11 @@ class Owners:
         """None for an unknown session."""
         found = self._state.sessions.get(session)
         return None if found is None else found.owner
+
+    def subscriptions_held(self, session: Session) -> set[str]:
+        """The names of the subscriptions in which a session holds deliveries."""
+        places = (self._state.held(session, each) for each in self._state.held_from(session, 0))
+        return {subscription.name for _, subscription in filter(None, places)}
 
     def producer(self, queue: QueueId, partition: Partition, producer: int) -> int:
         found = self._state.partitions.get((queue, partition))

@@ -2,7 +2,7 @@
 
 from typing import Any, Final, NamedTuple
 
-from raftq.placement.federation import NOTE_PREFIX
+from raftq.placement.federation import NOTE_PREFIX, subscription_note_prefix
 from raftq.security.permissions import QUEUE_PERMISSIONS, SYSTEM_QUEUES, User, may_in_part
 from raftq.wire import control
 from raftq.wire import operations as ops
@@ -55,6 +55,20 @@ class Need(NamedTuple):
         return any(user.may(each, queue_name or None, self.subscription) for each in enough)
 
 
+def _cursor_need(fields: dict[str, Any]) -> Need:
+    """Whoever creates a federated queue, or changes a subscription, keeps its notes up to date."""
+    queue, cursor, subscription = fields["name"], fields.get("cursor"), fields.get("notes_of")
+    if subscription and (cursor is None or _is_note_of(subscription, fields)):
+        return Need("receive", queue, "manage", subscription)
+    is_note = cursor is not None and cursor.startswith(NOTE_PREFIX)
+    return Need("receive", queue, "manage" if is_note else None)
+
+
+def _is_note_of(subscription: str, fields: dict[str, Any]) -> bool:
+    is_of_reader = bool(fields.get("reads_all"))
+    return not is_of_reader and fields["cursor"].startswith(subscription_note_prefix(subscription))
+
+
 def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[Need]:
     """`fields` has been validated. A queue permission without a queue passes only administrators."""
     queues = [
@@ -69,16 +83,13 @@ def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[N
         return [Need(permission)]
     if operation.cleans_system_queues and fields["name"] in SYSTEM_QUEUES:
         return [Need("admin")]
-    if operation in (ops.COMMIT_CURSOR, ops.DROP_CURSOR) and fields["cursor"].startswith(
-        NOTE_PREFIX
-    ):
-        # Whoever creates a federated queue, or deletes a subscription, keeps its notes up to date.
-        return [Need(permission, fields["name"], "manage")]
+    if operation in (ops.CURSORS, ops.COMMIT_CURSOR, ops.DROP_CURSOR):
+        return [_cursor_need(fields)]
     if operation is ops.HOLDS_BATCH:
         # A redrive by receipt asks this first, and needs only `manage`.
         return [Need(permission, fields["name"], "manage", is_for_any_subscription=True)]
-    if operation is ops.DEAD_LETTER_SOURCES:
-        # A gateway asks this before it decrypts what it has received.
+    if operation in (ops.DEAD_LETTER_SOURCES, ops.RELEASE_IMPORTED):
+        # Consumers need these, which name no subscription. Their handlers limit them to the caller's.
         return [Need(permission, fields["name"], is_for_any_subscription=True)]
     subscription = None
     if operation.name in _OF_ONE_SUBSCRIPTION:

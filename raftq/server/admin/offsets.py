@@ -8,6 +8,7 @@ from raftq import levels
 from raftq.errors import Busy, InvalidArgument, NoQuorum, OffsetOutOfRange, QueueNotFound
 from raftq.ids import Partition
 from raftq.metadata import Queue
+from raftq.placement.federation import subscription_note_prefix
 from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
 from raftq.queue_options import SubscriptionSpec
@@ -137,6 +138,12 @@ async def _cursors(call: ServerCall, fields: ops.GetCursors) -> ops.Cursors:
     replies = await call.cluster.gather([ops.GROUP_CURSORS(**p) for p in parts if p["partitions"]])
     for partition, cursor, offset in sorted(row for reply in replies for row in reply["cursors"]):
         found["cursors"].setdefault(cursor, []).append([partition, offset])
+    if subscription := fields.get("notes_of"):
+        prefix = subscription_note_prefix(subscription)
+        found["cursors"] = {
+            name: at for name, at in found["cursors"].items() if name.startswith(prefix)
+        }
+        return found
     for partition, cursor, lag in (row for reply in replies for row in reply.get("lags", ())):
         found.setdefault("lags", {}).setdefault(cursor, []).append((partition, lag))
     if reading_all := [cursor for reply in replies for cursor in reply.get("reading_all", ())]:

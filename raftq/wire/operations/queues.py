@@ -831,7 +831,13 @@ UNSUBSCRIBE = Operation(
 """Deletes a subscription with its unsettled messages."""
 
 
-class GetCursors(KnownQueue):
+class OfNotes(TypedDict):
+    """`notes_of` limits a request to a federation's notes on one subscription, so a grant on that is enough."""
+
+    notes_of: NotRequired[SubscriptionName | None]
+
+
+class GetCursors(KnownQueue, OfNotes):
     after: NotRequired[PageStart | None]
 
 
@@ -848,7 +854,7 @@ CURSORS = Operation("cursors", GetCursors, Cursors, "receive", "all group leader
 `lags` has the unread messages in partitions with removed offsets, where they do not follow from a position."""
 
 
-class CommitCursor(KnownQueue):
+class CommitCursor(KnownQueue, OfNotes):
     partition: PartitionNumber
     cursor: CursorName
     offset: int
@@ -860,6 +866,11 @@ COMMIT_CURSOR = Operation("commit_cursor", CommitCursor, Empty, "receive", "any 
 `id` and `partitions` are as in `offsets_at`. A reader of all partitions sets `reads_all` in its commits to
 partition 0. Until the cursor is dropped, it then counts as unread in the partitions of a log that lack it."""
 
-DropCursor = TypedDict("DropCursor", {"name": QueueName, "cursor": CursorName})
+
+class DropCursor(OfNotes):
+    name: QueueName
+    cursor: CursorName
+
+
 DROP_CURSOR = Operation("drop_cursor", DropCursor, Empty, "receive", "all group leaders")
 """Deletes a cursor in all partitions."""

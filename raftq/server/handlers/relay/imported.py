@@ -26,11 +26,21 @@ async def requeue_imported(call: ServerCall, fields: ops.ReleaseImported) -> ops
     requeues = [
         call.submit(commands.encode_release(guest.id, guest.attachment, goodbye=goodbye))
         for guest in _guests(call.machine, cluster, fields, call.request.user_id)
+        if _may_settle(call, fields["name"], guest)
     ]
     for requeue in requeues:
         if isinstance(error := await requeue, RaftqError):
             raise error
     return {"partitions": len(list(call.machine.partitions_of(fields["id"])))}
+
+
+def _may_settle(call: ServerCall, queue: str, guest: Session) -> bool:
+    """A guest may have no owner, so without this a subscription's user could requeue another's messages."""
+    user = call.request.principal
+    if not call.request.user_id or user.may("receive", queue):
+        return True
+    held = call.machine.owners.subscriptions_held(guest)
+    return bool(held) and all(user.may("receive", queue, each) for each in held)
 
 
 def _guests(
