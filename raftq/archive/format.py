@@ -28,11 +28,14 @@ from msgspec import Struct
 
 from raftq.errors import Corrupted, UnsupportedVersion
 from raftq.ids import GroupId, Index, Micros, QueueId
+from raftq.limits import FEATURE_LEVEL
 from raftq.metadata.history import KnownQueue
 from raftq.metadata.records import Group
 from raftq.past.record import Start
 
 VERSION: Final = 2
+_VERSION_WITH_LEVEL: Final = 3
+"""For files whose origin has a `level`. Readers of version 2 would ignore that field."""
 HEAD: Final = "archive/head"
 CHAIN_FOLDER: Final = "chain"
 NEWEST_PRUNE: Final = "pruned/head"
@@ -170,6 +173,19 @@ class Origin(Struct, frozen=True, omit_defaults=True):
     key_check: bytes = b""
     """An empty text, encrypted, by which a wrong passphrase is recognized."""
     was_version_1: bool = False
+    level: int = 0
+    """The feature level that replaying the logs needs, or 0 if that is below 7."""
+
+    def __post_init__(self) -> None:
+        # A replay passes over the commands that it does not know, and would give a wrong state.
+        if self.level > FEATURE_LEVEL:
+            raise UnsupportedVersion(
+                f"the log archive needs feature level {self.level}; upgrade raftq to read it"
+            )
+
+    @property
+    def format_version(self) -> int:
+        return _VERSION_WITH_LEVEL if self.level else VERSION
 
     @property
     def original_cluster(self) -> str | None:
@@ -291,12 +307,12 @@ def digest_of(data: bytes) -> str:
     return sha256(data).hexdigest()
 
 
-def encode(value: object, *, is_compressed: bool = False) -> bytes:
+def encode(value: object, *, is_compressed: bool = False, version: int = VERSION) -> bytes:
     """The line `raftq-archive VERSION CHECKSUM`, followed by the value as JSON."""
     payload = msgspec.json.encode(value)
     if is_compressed:
         payload = zlib.compress(payload, level=1)
-    return b"%s %d %s\n%s" % (_MAGIC, VERSION, _checksum(VERSION, payload), payload)
+    return b"%s %d %s\n%s" % (_MAGIC, version, _checksum(version, payload), payload)
 
 
 def version_of(name: str, data: bytes) -> int:
@@ -307,7 +323,7 @@ def version_of(name: str, data: bytes) -> int:
     if header is None or header["checksum"] != _checksum(int(header["version"]), payload):
         raise Corrupted(f"{name} does not match its checksum")
     version = int(header["version"])
-    if version > VERSION:
+    if version > _VERSION_WITH_LEVEL:
         raise UnsupportedVersion(f"{name} has format {version}; upgrade raftq to read it")
     return version
 

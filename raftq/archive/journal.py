@@ -177,6 +177,11 @@ class Journal:
             await offload(self._check_tip)
             await offload(compat.bar_old_archivers, self._store)
 
+    def require_level(self, level: int) -> None:
+        """From the next commit on, tools below this feature level refuse the archive."""
+        if level > self.contents.origin.level:
+            self.contents.origin = replace(self.contents.origin, level=level)
+
     def add(self, step: Step) -> None:
         self.contents.apply(step)
         self._uncommitted.append(step)
@@ -251,7 +256,8 @@ class Journal:
         contents = self._recorded.copy()
         for step in self._uncommitted:
             contents.apply(step)
-        # The listing and the times are not steps, and may have advanced during the write.
+        # The level, the listing and the times are not steps, and may have advanced during the write.
+        contents.origin = self.contents.origin
         contents.listing = self.contents.listing
         for group, log in contents.logs.items():
             log.until = self.contents.logs[group].until
@@ -262,7 +268,8 @@ class Journal:
         name = formats.draft_name(draft.number, self._recorded.digest, self._stored_drafts + 1)
         # Unlike a record, a draft links to the tip, which may be another draft.
         draft = replace(draft, previous=self._tip.digest)
-        self._append(name, formats.encode(draft, is_compressed=True))
+        data = formats.encode(draft, is_compressed=True, version=draft.origin.format_version)
+        self._append(name, data)
         self._stored_drafts += 1
         self._drafted_steps += draft.steps
 
@@ -279,7 +286,8 @@ class Journal:
             drafts=self._stored_drafts,
             restates=self._needs_restatement,
         )
-        digest = self._append(formats.record_name(record.number), formats.encode(record))
+        data = formats.encode(record, version=record.origin.format_version)
+        digest = self._append(formats.record_name(record.number), data)
         self._recorded.advance_to(record, digest)
         self._stored_drafts = 0
         self._drafted_steps = []
@@ -317,7 +325,8 @@ class Journal:
             self._write_head()
 
     def _write_head(self) -> None:
-        data = formats.encode(self._recorded, is_compressed=True)
+        version = self._recorded.origin.format_version
+        data = formats.encode(self._recorded, is_compressed=True, version=version)
         self._check_tip()
         try:
             if self._must_rebuild_head:

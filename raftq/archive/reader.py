@@ -129,7 +129,7 @@ class _Reader:
         try:
             data = read_file(self._store, HEAD)
             self._chain.tip = Tip(name=HEAD, digest=formats.digest_of(data))
-            if formats.version_of(HEAD, data) == formats.VERSION:
+            if formats.version_of(HEAD, data) >= formats.VERSION:
                 self._head = formats.decode(HEAD, data, Contents)
             else:
                 self._chain.head_problem = f"{HEAD} is older than the chain"

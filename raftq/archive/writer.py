@@ -100,6 +100,7 @@ class GroupWriter:
         For a group that was created after the archive, `absent_at` is a time at which it did not exist yet.
         Otherwise it is 0.
         """
+        self._journal.require_level(extent.level)
         oldest = extent.starts[0]
         if not self._has_begun:
             # History from before the archive is not expected. But a newer group should be archived whole.

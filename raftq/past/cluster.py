@@ -12,6 +12,7 @@ from types import TracebackType
 from typing import Any, Protocol, Self
 
 from raftq.client.client import DEFAULT_TIMEOUT
+from raftq.client.compat import older_nodes
 from raftq.client.ports import Outside, real_outside
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
@@ -21,7 +22,7 @@ from raftq.errors import Corrupted, InvalidArgument, ProtocolError, UnsupportedV
 from raftq.host import identity as identities
 from raftq.host.identity import Identity
 from raftq.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, Partition, QueueId
-from raftq.limits import SNAPSHOT_CHUNK_BYTES
+from raftq.limits import FEATURE_LEVEL, SNAPSHOT_CHUNK_BYTES
 from raftq.metadata.records import PastMove
 from raftq.past.lease import LogLease
 from raftq.past.location import MemoryFile
@@ -138,13 +139,23 @@ class _GroupRecord:
         return await self._router.call(request, self._timeout_seconds, group=self._group)
 
     async def extent(self) -> ReplayableRange:
-        reply = await self._request(ops.LOG_EXTENT(group=self._group))
+        try:
+            reply = await self._request(ops.LOG_EXTENT(group=self._group, level=FEATURE_LEVEL))
+        except InvalidArgument as error:
+            if not older_nodes.lacks_field(error, "level"):
+                raise
+            reply = await self._request(ops.LOG_EXTENT(group=self._group))
         starts = tuple(
             Start(index=index, log_time=log_time, chain=chain)
             for index, log_time, chain in reply["starts"]
         )
         return ReplayableRange(
-            self._group, starts, since=reply["since"], last=reply["last"], until=reply["until"]
+            self._group,
+            starts,
+            since=reply["since"],
+            last=reply["last"],
+            until=reply["until"],
+            level=reply.get("level", 0),
         )
 
     async def snapshot(self, start: Start) -> Iterator[bytes]:

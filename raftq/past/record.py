@@ -59,6 +59,8 @@ class ReplayableRange(NamedTuple):
     """The last entry that is known to be committed."""
     until: Micros
     """The latest log time that can be replayed. No entry after `last` has an earlier one."""
+    level: int = 0
+    """The log's feature level if its leader refuses it to older tools, and otherwise 0."""
 
     def before(self, index: Index) -> Start:
         """The nearest start for the state after the entry at `index`.

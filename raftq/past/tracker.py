@@ -208,7 +208,7 @@ class MessageTracker:
             ready = Standing(start=self._offset, stop=self._offset + 1, state=READY)
             # A large batch can exceed the ranges of filtered offsets that a subscription keeps.
             for name in self._forgetful_subscriptions():
-                self._standings[name] = ready._replace(state=DISCARDED, reason=str(FILTERED))
+                self._standings[name] = ready._replace(state=DISCARDED, reason=FILTERED)
             self._record_changes(dict.fromkeys(self._standings, ready), step)
         elif self._stores_in_partition(step.header):
             next_offset = self._machine.next_offset(self._queue, self._partition)

@@ -94,6 +94,16 @@ def test_a_node_that_was_declared_lost_keeps_its_copy_when_it_returns(world):
     assert name.startswith(f"group-{world.lost_group}.forgot-")
 
 
+def test_a_restarted_partition_has_the_filters_of_the_others(world):
+    world.call(world.client.subscribe("q", "billing", filter={"type": "paid"}))
+    world.lose(world.node)
+    world.replace(world.node)
+    abandon(world)
+    for kind in "placed", "paid":
+        world.call(world.client.send("q", kind.encode(), key=world.key(0), headers={"type": kind}))
+    assert world.drain(subscription="billing") == [b"paid"]
+
+
 def test_running_clients_go_on_and_nothing_old_names_something_new(world):
     client = world.client
     world.call(client.subscribe("q", "billing"))

@@ -8,11 +8,13 @@ import re
 from contextlib import closing
 from typing import Final
 
+from raftq import levels
 from raftq.errors import (
     Corrupted,
     InvalidArgument,
     MomentOutOfRange,
     ReplicaDamaged,
+    UnsupportedVersion,
 )
 from raftq.host import Group
 from raftq.host.history import history_since, replay_starts
@@ -157,7 +159,7 @@ class LogExport:
         return {"incarnation": incarnation, "data": data, "size": size}
 
     @serves(ops.LOG_EXTENT)
-    async def _extent(self, call: ServerCall, _: ops.GroupRequest) -> ops.LogExtent:
+    async def _extent(self, call: ServerCall, fields: ops.GetExtent) -> ops.LogExtent:
         """Linearizable: the extent includes every entry acknowledged before the request."""
         await self._budget.admit(call)
         await call.read()
@@ -166,12 +168,24 @@ class LogExport:
         if not starts:
             raise ReplicaDamaged(f"no snapshot of group {group.group} can be read here")
         last = group.applied_index
-        return {
+        reply: ops.LogExtent = {
             "starts": starts,
             "since": history_since(log) or Micros(0),
             "last": last,
             "until": max(group.raft.log_time(), log.log_time(last) or Micros(0)),
         }
+        level = applied_level(group)
+        # Tools name their level from this one on. A replay passes over the commands that it does not
+        # know, so an older tool would show, or archive, a state that never existed.
+        if levels.FILTERS.at(level):
+            if (fields.get("level") or 0) < level:
+                rule = levels.FILTERS if group.group else levels.SUBSCRIPTION_GRANTS
+                raise UnsupportedVersion(
+                    f"group {group.group} has used a feature such as {rule.subject}, so its log needs a tool "
+                    f"for feature level {level}; upgrade raftq where this command runs"
+                )
+            reply["level"] = level
+        return reply
 
     @serves(ops.LOG_ENTRIES)
     async def _entries(self, call: ServerCall, fields: ops.GetEntries) -> ops.Entries:

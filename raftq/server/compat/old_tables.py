@@ -19,12 +19,15 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from raftq import levels
 from raftq.errors import Busy, RaftqError
 from raftq.host import Group
 from raftq.host.history import History
 from raftq.host.snapshots.keeper import KeptSplit
 from raftq.ids import Micros
+from raftq.limits import FEATURE_LEVEL
 from raftq.server.context import machine_of
+from raftq.server.controller.feature_level import applied_level
 from raftq.server.log_leases import LogLease
 from raftq.server.routing.calls import Calls
 from raftq.storage.kept.files import DamagedBatches
@@ -60,8 +63,11 @@ async def split_before_listing(group: Group, lease: LogLease | None, calls: Call
 
 async def _begin(group: Group, calls: Calls) -> KeptSplit:
     """Apply rule 1, and ask for the split. Raises: Busy."""
+    request = ops.LOG_EXTENT(group=group.group)
+    if levels.FILTERS.at(applied_level(group)):  # Below that, the leader may not know the field.
+        request["level"] = FEATURE_LEVEL
     try:
-        extent = await calls.call(ops.LOG_EXTENT(group=group.group))
+        extent = await calls.call(request)
     except RaftqError as error:
         raise _busy(group, f"its leader cannot be asked ({error})") from error
     await _wait(group, lambda: group.applied_index >= extent["last"], "it lags behind its leader")

@@ -17,17 +17,23 @@ from raftq.wire.operations.declaration import (
 )
 
 
+class GetExtent(GroupRequest):
+    level: NotRequired[int]
+
+
 class LogExtent(TypedDict):
     starts: list[Annotated[tuple[Index, Micros, bytes], "index, log_time, chain"]]
     since: Micros
     last: Index
     until: Micros
+    level: NotRequired[int]
 
 
-LOG_EXTENT = Operation("log_extent", GroupRequest, LogExtent, "audit", "group leader")
+LOG_EXTENT = Operation("log_extent", GetExtent, LogExtent, "audit", "group leader")
 """A replay can start after any of `starts`, which are snapshots or index 0 for the empty state. `last`
 is the last index; `since` and `until` bound the available log times. This operation, `log_entries` and
-`log_snapshot` also serve group 0."""
+`log_snapshot` also serve group 0. `level` is the highest feature level that the caller knows. A log at level 7 or
+higher is refused to a caller that does not name its level, and the reply has that `level`."""
 
 GetEntries = TypedDict("GetEntries", {"group": GroupNumber, "first": Positive})
 Entries = TypedDict("Entries", {"entries": bytes})
