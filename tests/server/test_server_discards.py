@@ -77,3 +77,24 @@ def test_drops_are_counted_by_reason_and_survive_failovers_and_snapshots():
             assert counted(world) == EXPECTED
             world.start(leader)
             world.run(2)
+
+
+def test_filtered_messages_are_no_drops_and_have_no_depth_or_age():
+    async def send_unwanted(client):
+        await client.create_queue("orders")
+        await client.subscribe("orders", "billing", filter={"type": "paid"})
+        await client.unsubscribe("orders", "default")
+        await client.send_many("orders", [b"x"] * 7)
+
+    with World(groups=1) as world:
+        world.carry_out(send_unwanted)
+        world.kill(world.leader(1))
+        world.run(60)
+        world.carry_out(lambda client: client.send("orders", b"x", headers={"type": "paid"}))
+        assert not counted(world)
+        scraper, totals = Scraper(world), Counter()
+        world.carry_out(lambda _: scraper.scrape())
+        for each in scraper.samples:
+            totals[each.name.removeprefix("raftq_queue_")] += each.value
+        assert (totals["unmatched_total"], totals["depth"], totals["deliverable"]) == (7, 1, 1)
+        assert totals["oldest_message_age_seconds"] < 30
