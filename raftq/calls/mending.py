@@ -15,9 +15,10 @@ from typing import Final, Literal
 from raftq.calls.format import level_of
 from raftq.calls.ids import JobId
 from raftq.calls.scan import JobScan, Leg, Selection
-from raftq.calls.seen import DEAD_HEADER, WAITING, Place, SeenJob
+from raftq.calls.seen import WAITING, Place, SeenJob
 from raftq.client.client import AsyncClient
 from raftq.client.held import HeldMessages
+from raftq.client.returning import copies_of
 from raftq.errors import AccessDenied, InvalidArgument
 
 Action = Literal["retry", "cancel"]
@@ -122,7 +123,15 @@ class Mending:
         """Apply rule 3. The dedup ids are those of the gateway's redrive, so either deduplicates the other."""
         await self._check_removal(holder)
         config = (await self.client.get_queue(queue)).config
-        messages = [job.held.message for job in jobs]
+        copies = await copies_of(
+            [job.held.message for job in jobs],
+            queue=queue,
+            config=config,
+            describe=self.client.describe_queue,
+            now_us=self.client._times.now(),  # noqa: SLF001 - the clock that stamps its other sends.
+        )
+        sent = [job for job in jobs if job.held.message in copies]
+        messages = [job.held.message for job in sent]
         dedup_ids = [
             f"moved {each.source.target.queue_id} {each.partition} {each.offset}"
             for each in messages
@@ -131,22 +140,16 @@ class Mending:
             queue,
             [each.body for each in messages],
             keys=[each.key for each in messages],
-            headers=[
-                {
-                    name: value
-                    for name, value in each.headers.items()
-                    if not name.startswith(DEAD_HEADER)
-                }
-                for each in messages
-            ],
-            priority=[level_of(job.call.priority, config.get("priorities", 1)) for job in jobs],
+            headers=[copies[each].headers for each in messages],
+            timestamp=[copies[each].timestamp for each in messages],
+            priority=[level_of(job.call.priority, config.get("priorities", 1)) for job in sent],
             dedup_id=dedup_ids if config.get("dedup_window_us") else None,
             acks="quorum",
         )
         await self.client.cancel(holder, [job.held.receipt for job in jobs], ready=True)
         return {
             job.id: job._replace(place=Place(queue, receipt.partition, receipt.offset)).id
-            for job, receipt in zip(jobs, receipts, strict=True)
+            for job, receipt in zip(sent, receipts, strict=True)
             if job.call.id  # The id of a tick depends on a timestamp that a receipt does not have.
         }
 

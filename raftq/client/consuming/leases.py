@@ -3,6 +3,7 @@
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final, Literal, NamedTuple, cast
@@ -17,12 +18,13 @@ from raftq.client.options import duration_us, text_bytes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.credit import Credit
+from raftq.client.transport.kept_leases import LeaseRequest
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, Sessions
 from raftq.env import Entropy
-from raftq.errors import InvalidArgument, NoQuorum, QueueNotFound
+from raftq.errors import InvalidArgument, NoQuorum, QueueNotFound, RaftqError
 from raftq.ids import GroupId, SessionId
 from raftq.limits import MAX_LEASES, VISIBILITY_MICROS_MAX
 from raftq.parsing import Duration
@@ -36,6 +38,7 @@ LeaseResult = Literal["ok", "expired", "gone", "invalid"]
 _PREFIX: Final = "R1"
 """The format's version. It also keeps a handle from looking like a command-line option."""
 _HANDLE: Final = re.compile(rf"{_PREFIX}[A-Za-z0-9_-]{{{leases.HANDLE_BYTES // 3 * 4}}}")
+_HOLD_US: Final = 5 * SECOND_US
 
 
 class Lease(NamedTuple):
@@ -53,11 +56,31 @@ class Lease(NamedTuple):
 
 
 class _LeaseReceiver(Receiver[BaseMessage]):
-    """One call of `lease`."""
+    """One call of `lease`.
 
-    def __init__(self, *arguments: Any, request_id: str, visibility: int | None) -> None:
+    Rules for foreign letters:
+
+    1. A group that returned only those is asked again with the same request id, which then has no leases.
+    2. If the caller chose the id, that happens before the next group is asked, because a retry begins
+       with the same group. A reply with other messages too is kept for that retry (`KeptLeases`).
+    3. An ordered queue refuses an ack after the timeout, so with a timeout of 0 a letter would block its
+       key. The call then *holds* its leases: it asks for a real timeout, and ends the wanted ones itself.
+       Where letters are likely it holds from the start, because one timeout can dead-letter them.
+    """
+
+    def __init__(
+        self, *arguments: Any, request_id: str, visibility: int | None, is_repeatable: bool
+    ) -> None:
         super().__init__(*arguments)
         self._request_id, self._visibility = request_id, visibility
+        self._is_repeatable = is_repeatable
+        self._last_reply: ops.Leased | None = None
+        self._needs_hold = visibility == 0 and self._info.is_by_key
+        self._is_holding = (
+            self._needs_hold
+            and self._subscription != DEFAULT_SUBSCRIPTION
+            and bool(self._info.config.get("dead_letter_queue"))
+        )
         self._rows: dict[tuple[int, int], tuple[bytes, int]] = {}
         self._served: set[GroupId] = set()
         # A retry starts at the same group as the first request.
@@ -68,6 +91,85 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         await self.wait_ready(min(wait, WATCH_SECONDS_MAX))
         return []
 
+    async def _take_from(
+        self,
+        group: GroupId,
+        wanted: int,
+        visibility_us: int,
+        max_bytes: int,
+        deadline: RetryDeadline,
+        **how: Any,
+    ) -> list[BaseMessage]:
+        request = self._request_to(group)
+        reserve_seconds = deadline.left() / 2
+        while True:
+            passed_before, leased_before = self._passed_over, len(self._rows)
+            found = await super()._take_from(
+                group, wanted, visibility_us, max_bytes, deadline, **how
+            )
+            has_passed_over = self._passed_over > passed_before
+            if found or (len(self._rows) > leased_before and not has_passed_over):
+                self._served.add(group)
+            if found and self._is_holding:
+                with suppress(RaftqError):  # The hold is short, and ends by itself.
+                    await self._settle(group, self._handles_of(found), 0, deadline.left())
+            if not has_passed_over:
+                return found
+            self._is_holding = self._needs_hold
+            if not self._is_repeatable:
+                return found
+            if found:
+                self._keep_reply(request)
+            if found or deadline.holds_messages or deadline.left() <= reserve_seconds:
+                return found
+
+    def _request_to(self, group: GroupId) -> LeaseRequest:
+        request_id = self._request_id
+        if group in self._served:  # The same id would return its first share again.
+            request_id = sha256(b"rest " + request_id.encode()).hexdigest()
+        return LeaseRequest(group, self._info.id, self._subscription, request_id)
+
+    def _keep_reply(self, request: LeaseRequest) -> None:
+        """A standard SQS queue's handles outlive their leases, so renewing one could take another's message."""
+        is_standard_sqs = self._info.config.get("semantics") == "sqs" and not self._info.is_by_key
+        if self._last_reply is not None and self._visibility != 0 and not is_standard_sqs:
+            self._router.kept_leases.keep(request, self._last_reply)
+
+    async def _renew_kept(self, request: LeaseRequest, seconds: float) -> requests.Delivered | None:
+        """The leases of a kept reply that have not ended. Their timeouts restart."""
+        reply = self._router.kept_leases.find(request)
+        if reply is None:
+            return None
+        handles = [handle for handle, _ in leases.ROW.iter_unpack(reply["leases"])]
+        results = await self._settle(request.group, handles, self._held_us(0), seconds)
+        if "ok" not in results:
+            self._router.kept_leases.forget(request)
+            return None
+        deliveries, batches = self._read_reply(reply)
+        pairs = zip(deliveries, results, strict=True)
+        return requests.Delivered(tuple(each for each, result in pairs if result == "ok"), batches)
+
+    def _held_us(self, _visibility_us: int, /) -> int:
+        return _HOLD_US if self._is_holding else self._visibility or self._info.visibility_us
+
+    async def _ack_foreign(self, letters: list[BaseMessage], seconds: float) -> None:
+        await self._settle(
+            letters[0].source.target.group, self._handles_of(letters), leases.ACK, seconds
+        )
+
+    def _handles_of(self, messages: list[BaseMessage]) -> list[bytes]:
+        rows = (self._rows[each.partition, each.source.delivery] for each in messages)
+        return [handle for handle, _ in rows]
+
+    async def _settle(
+        self, group: GroupId, handles: list[bytes], action: int, seconds: float
+    ) -> list[str]:
+        rows = b"".join([leases.ROW.pack(handle, action) for handle in handles])
+        request = ops.SETTLE_LEASES(
+            group=group, queue=self._info.id, subscription=self._subscription, leases=rows
+        )
+        return (await self._router.call(request, seconds, group=group))["results"]
+
     async def _fetch(
         self,
         group: GroupId,
@@ -77,16 +179,17 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         /,
     ) -> tuple[SessionId, requests.Delivered]:
         wanted, info = request(CommandHeader(SessionId(0), 0, 0, 0)), self._info
+        identity = self._request_to(group)
+        if self._is_repeatable and (renewed := await self._renew_kept(identity, deadline.left())):
+            return wanted.session, renewed
         fields = ops.LEASE(
             group=group,
             queue=wanted.queue,
             subscription=wanted.subscription,
-            request_id=self._request_id,
-            visibility=self._visibility,
+            request_id=identity.request_id,
+            visibility=_HOLD_US if self._is_holding else self._visibility,
             max_messages=wanted.max_messages,
         )
-        if group in self._served:  # The same id would return its first share again.
-            fields["request_id"] = sha256(b"rest " + self._request_id.encode()).hexdigest()
         if wanted.placement:
             fields["placement"] = wanted.placement
 
@@ -110,15 +213,19 @@ class _LeaseReceiver(Receiver[BaseMessage]):
             raise reply
         if reply is None:
             raise NoQuorum(f"group {group} has no quorum; see `raftq cluster status`")
+        return wanted.session, self._read_reply(reply)
+
+    def _read_reply(self, reply: ops.Leased) -> requests.Delivered:
+        if self._is_repeatable:
+            self._last_reply = reply
         for handle, first in leases.ROW.iter_unpack(reply["leases"]):
-            self._served.add(group)
             lease = leases.read(handle)
             self._rows[lease.partition, lease.delivery] = (handle, first)
         deliveries, batches = requests.decode_delivered(memoryview(reply["delivered"]))
         if failures := reply.get("failures"):
             pairs = zip(deliveries, failures, strict=True)
             deliveries = tuple(each._replace(failures=(count,)) for each, count in pairs)
-        return wanted.session, requests.Delivered(deliveries, batches)
+        return requests.Delivered(deliveries, batches)
 
     def continue_from(self, earlier: "_LeaseReceiver") -> None:
         """Keep what it has learned: which groups are unavailable, and which one has a message."""
@@ -319,10 +426,11 @@ class LeaseSource:
             return await tracing.receive(work, self._queue, self._subscription, self._router.server)
         seconds = check_receive(max_messages, wait)
         visibility = None if visibility_timeout is None else _visibility_us(visibility_timeout)
+        is_repeatable = bool(request_id and leases.share_of(str(request_id)) is None)
         request_id = request_id or f"{self._router.outside.entropy.bits(128):x}"
         while True:
             was_cached = self._router.known(self._queue) is not None
-            receiver = await self._new_receiver(request_id, visibility)
+            receiver = await self._new_receiver(request_id, visibility, is_repeatable=is_repeatable)
             try:
                 found = await receiver.receive(
                     max_messages=max_messages, wait=seconds, seconds=self._client.timeout
@@ -337,13 +445,16 @@ class LeaseSource:
     def shared_request_id(self, share: int) -> str:
         return shared_request_id(self._router.outside.entropy, share)
 
-    async def _new_receiver(self, request_id: str, visibility: int | None) -> _LeaseReceiver:
+    async def _new_receiver(
+        self, request_id: str, visibility: int | None, *, is_repeatable: bool = False
+    ) -> _LeaseReceiver:
         info = await self._router.queue(self._queue, self._client.timeout)
         receiver = _LeaseReceiver(
             *(self._router, self._sessions, self._times, info, self._subscription),
             *(self._client, BaseMessage),
             request_id=request_id,
             visibility=visibility,
+            is_repeatable=is_repeatable,
         )
         if self._last_receiver is not None:
             receiver.continue_from(self._last_receiver)

@@ -17,6 +17,11 @@ Rules:
 5. Each request states the placement that it was planned with. After a later move it gets Moved, and
    the receiver looks the groups up again. Until it knows of a first move, the old group relays.
 6. The groups of a fair queue each get a share of a `take`. Those that filled theirs supply the rest.
+7. A foreign letter (`foreign.py`) is *passed over*: it is acknowledged, outside any transaction, and
+   never returned. The rest of its delivery is returned even if that fails, because requeuing it
+   would raise its delivery count.
+8. A `take` that found only foreign letters asks again, for up to half its timeout. Otherwise a queue
+   would look empty while messages wait behind them.
 """
 
 import asyncio
@@ -26,6 +31,7 @@ from functools import partial
 from typing import Any, Final, Generic
 
 from raftq.client.consuming.flow import Demand, Flow, Home
+from raftq.client.consuming.foreign import existing_subscriptions, take_markers
 from raftq.client.consuming.group_turns import GroupTurns
 from raftq.client.consuming.pace import is_fair
 from raftq.client.consuming.settle import requeue, runs_of
@@ -73,6 +79,11 @@ WATCH_GRACE_SECONDS: Final = 2.0
 
 RENEWAL_SECONDS_MIN: Final = 0.5
 
+PASS_OVER_SECONDS_MAX: Final = 5.0
+"""How long a delivery waits for each request about its foreign letters, if its visibility timeout is long."""
+
+_FOREIGN_ACK_SECONDS: Final = 30.0
+
 RECEIVERS_MAX: Final = 64
 """Cached for each queue. A new one needs no request."""
 
@@ -109,6 +120,7 @@ class Receiver(Generic[AnyMessage]):
         """Partitions that have left the pinned group. Requests name them and no placement, so it relays."""
         self._tries = 0
         """How many watches in a row ended with an error."""
+        self._passed_over = 0
 
     async def receive(
         self,
@@ -375,6 +387,7 @@ class Receiver(Generic[AnyMessage]):
         while True:
             problem: RaftqError | None = None
             has_moved = False
+            passed_before = self._passed_over
             order, info = self._groups_to_poll(), self._info
             self._turn = (self._turn + 1) % len(self._groups)
             for group, wanted in self._shares(order, found, max_messages, one_group=one_group):
@@ -415,6 +428,8 @@ class Receiver(Generic[AnyMessage]):
                 found += some
                 max_bytes -= sum(len(message.body) for message in some) if len(order) > 1 else 0
             if not found and (has_moved or self._info is not info):
+                continue
+            if not found and self._passed_over > passed_before and deadline.left() > seconds / 2:
                 continue
             if has_response or problem is None:
                 return found
@@ -522,6 +537,10 @@ class Receiver(Generic[AnyMessage]):
             found = delivered_messages(
                 reply, target, self._settler, self._kind, self._times, unread
             )
+            if not found and unread.keys() == {""}:
+                raise ProtocolError("messages were delivered without a batch")
+            if addressees := take_markers(found):
+                found = await self._without_foreign(found, addressees, visibility_us, deadline)
             if self._info.is_encrypted or (
                 self._router.keyring.may_decrypt(self._info)
                 and any(each.body.startswith(MARK) for each in found)
@@ -531,13 +550,63 @@ class Receiver(Generic[AnyMessage]):
             # The messages are fine, and others can read them: this must not count as a failure.
             requeue(self._sessions, {target: reply.items()})
             raise
-        if not found and unread.keys() == {""}:
-            raise ProtocolError("messages were delivered without a batch")
         for reason, items in unread.items():
             requeue(self._sessions, {target: items}, reason)
         if found and self._is_fair:
             self.turns.served(group)
         return found
+
+    async def _without_foreign(
+        self,
+        delivered: list[AnyMessage],
+        addressees: dict[AnyMessage, str],
+        visibility_us: int,
+        deadline: RetryDeadline,
+    ) -> list[AnyMessage]:
+        """Apply rule 7. Nobody extends the delivery meanwhile, so each wait is a part of its timeout."""
+        seconds = min(self._held_us(visibility_us) / SECOND_US / 4, PASS_OVER_SECONDS_MAX)
+        seconds = max(seconds, self._router.allow(GROUP_RETRY_SECONDS))
+        wanted = delivered
+        try:
+            existing = await existing_subscriptions(
+                self._router, self._info, addressees.values(), seconds
+            )
+            foreign = [each for each, addressee in addressees.items() if addressee in existing]
+            if foreign:
+                wanted = [each for each in delivered if addressees.get(each) not in existing]
+                await self._pass_over(foreign, wait=min(seconds, deadline.left()))
+        except asyncio.CancelledError:
+            requeue(self._sessions, runs_of(wanted))
+            raise
+        return wanted
+
+    def _held_us(self, visibility_us: int, /) -> int:
+        """The visibility timeout of a delivery that asked for this one."""
+        return visibility_us or self._info.visibility_us
+
+    async def _pass_over(self, letters: list[AnyMessage], *, wait: float) -> None:
+        """Wait for the ack, which unblocks the letters' keys. After `wait` it continues in the background.
+
+        If it fails, the letters time out, and are passed over again.
+        """
+        self._passed_over += len(letters)
+        acking = self._router.in_background(self._ack_foreign(letters, _FOREIGN_ACK_SECONDS))
+        ended = asyncio.Event()
+        acking.add_done_callback(lambda _: ended.set())
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait):
+                await ended.wait()
+
+    async def _ack_foreign(self, letters: list[AnyMessage], seconds: float) -> None:
+        for target, items in runs_of(letters).items():
+            await self._sessions.of(target.group).settle(
+                self._router.deadline(seconds),
+                session=target.session,
+                queue=target.queue_id,
+                subscription=target.subscription,
+                action=requests.ACK,
+                items=items,
+            )
 
     def _check_placement(self, planned_with: QueueInfo) -> None:
         """A group that is unavailable cannot report a move. Raises: Moved."""

@@ -48,7 +48,7 @@ class UnackedMessages:
         self._runs: dict[Source, _Run] = {}
 
     def add(self, messages: Sequence[BaseMessage]) -> None:
-        """Track whole sources, except for messages that were requeued because decryption failed."""
+        """Track whole sources, except for foreign letters and messages that could not be decrypted."""
         fresh: dict[Source, _Run] = {}
         whole = 0
         for message in messages:

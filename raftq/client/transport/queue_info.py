@@ -9,6 +9,14 @@ from raftq.queue_options import DEFAULTS
 from raftq.wire import operations as ops
 
 
+class SubscriptionList(NamedTuple):
+    """A queue's subscriptions as they were last listed, and until when nobody needs to ask again."""
+
+    names: frozenset[str] = frozenset()
+    until: int = 0
+    has_failed: bool = False
+
+
 class QueueInfo(NamedTuple):
     """A queue's id, configuration and placement: `groups[p]` hosts partition p."""
 

@@ -19,9 +19,10 @@ from raftq.client.ledger import LedgerWriter
 from raftq.client.ports import SECOND_US, Outside
 from raftq.client.transport.connection import Connection
 from raftq.client.transport.crowding import Crowding, is_overload
+from raftq.client.transport.kept_leases import KeptLeases
 from raftq.client.transport.leaders import Leaders
 from raftq.client.transport.pool import SLOW_SECONDS, ConnectionPool
-from raftq.client.transport.queue_info import QueueInfo, queue_info
+from raftq.client.transport.queue_info import QueueInfo, SubscriptionList, queue_info
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.url import Address, Servers
 from raftq.env import Network
@@ -71,6 +72,8 @@ class Router(ConnectionPool):
         super().__init__(outside, servers, name, network, ledger)
         self.keyring = Keyring(keys, outside.entropy)
         self._leaders = Leaders(self.patience.replaced)
+        self.kept_leases = KeptLeases(outside.clock)
+        self.subscription_lists: dict[QueueId, SubscriptionList] = {}
         self.crowding = Crowding(outside.clock)
         self.dead_groups: frozenset[GroupId] = frozenset()
         """Groups that cannot elect a leader, according to the latest metadata."""

@@ -15,11 +15,9 @@ from weakref import WeakValueDictionary
 from raftq.client.browse import MAX_BYTES, Browser, Peeked, Position
 from raftq.client.message import Message
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.gateway.federation import partition_name
 from raftq.gateway.sqs.call import SqsCall
-from raftq.gateway.sqs.content import DEAD, SYSTEM, Headers
-from raftq.gateway.sqs.message_ids import original_id
-from raftq.gateway.sqs.publishing import publish_bodies
+from raftq.gateway.sqs.content import DEAD
+from raftq.gateway.sqs.returning import publish_copies
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui.visit import Visit
 from raftq.queue_options import DEFAULTS
@@ -73,7 +71,7 @@ async def _redrive(visit: Visit, name: str, subscription: str, position: Positio
             if not queue.is_fifo:
                 await _requeue(call, [each for each in held if each is not message])
                 held = [message]
-            await _publish(call, message, source=queue, target=target)
+            await publish_copies(call, [message], source=queue, target=target)
             await client.ack([message])
             held = [each for each in held if each is not message]
         finally:
@@ -147,20 +145,4 @@ async def _receive_up_to(
             size += len(each.body)
     raise InvalidArgument(
         "too many messages are ahead of this one, so nothing was moved; redrive the whole queue"
-    )
-
-
-async def _publish(call: SqsCall, message: Message, *, source: SqsQueue, target: SqsQueue) -> None:
-    """Publishes the same copy as a move task, so that either deduplicates the other."""
-    headers: Headers = {k: v for k, v in message.headers.items() if not k.startswith(DEAD)}
-    if source.is_fifo:
-        headers[SYSTEM + "MessageDeduplicationId"] = await original_id(call, source, message)
-    place = f"{source.id} {partition_name(message, message.partition)} {message.offset}"
-    await publish_bodies(
-        call.client,
-        target,
-        [call.stored_body(target, message.body)],
-        keys=[message.key],
-        headers=[headers],
-        dedup_id=[f"moved {place}"] if target.deduplicates else None,
     )

@@ -39,6 +39,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq import batch, levels
 from raftq.backoff import Backoff
+from raftq.batch.returned import FOREIGN, MARKER, addressee_of
 from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueNotFound, RaftqError, Throttled
 from raftq.host import Group
 from raftq.ids import GroupId, Partition, ProducerId, QueueId
@@ -443,6 +444,7 @@ class _SubscriptionForwarder:
                 if skipped > _SKIPPED_BYTES_MAX:
                     break
                 continue
+            self._replace_marker(letter, own.name)
             origin = {"queue": own.name, "subscription": subscription}
             more = sqs.origin(own, letter)
             size += len(letter["body"]) + _add_origin(letter, origin, more)
@@ -450,6 +452,25 @@ class _SubscriptionForwarder:
                 break
             chosen.append(letter)
         return chosen
+
+    def _replace_marker(self, letter: Letter, queue_name: str) -> None:
+        """Flag a foreign letter, which would otherwise return to the subscription where it died.
+
+        The marker cannot be judged later, because a FIFO letter gets a new timestamp.
+        """
+        queue, partition, subscription = self._source
+        addressee = addressee_of(letter["headers"], queue=queue_name, time_us=letter["timestamp"])
+        headers = {
+            name: value
+            for name, value in letter["headers"].items()
+            if name not in {MARKER, FOREIGN}
+        }
+        if addressee not in {None, subscription} and any(
+            each.number == partition and addressee in each.subscriptions
+            for each in self._machine.partitions_of(queue)
+        ):
+            headers[FOREIGN] = True
+        letter["headers"] = headers
 
     def _encode(self, letters: Sequence[Letter], producer: _Producer, target: Queue) -> bytes:
         now = self._context.environment.clock.wall()

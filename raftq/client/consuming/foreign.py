@@ -1,0 +1,92 @@
+"""Finds the foreign letters in a delivery. `raftq.batch.returned` has the terms.
+
+Rules:
+
+1. Headers are decoded only if their bytes contain the marker's name, so other messages pay one search
+   for each batch.
+2. A letter is foreign only if its addressee exists. Otherwise nobody would get it, as in a mirror's
+   target, which has its own subscriptions.
+3. If the cluster cannot list the subscriptions, the last list counts. Without one the letter is
+   delivered, because a repeat is better than a loss.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+from raftq.batch import HEADERS, Batch, Singles, blobs_start
+from raftq.batch.returned import MARKER, addressee_of
+from raftq.client.message import AnyMessage, SinglesSource
+from raftq.client.ports import SECOND_US
+from raftq.client.transport.queue_info import QueueInfo, SubscriptionList
+from raftq.client.transport.routing import Router
+from raftq.errors import ProtocolError, RaftqError
+from raftq.wire import operations as ops
+
+_ENCODED_MARKER: Final = MARKER.encode()
+_LIST_US: Final = 1 * SECOND_US
+_FAILED_LIST_US: Final = 10 * SECOND_US
+"""After a failure nobody asks for this long, or every delivery would wait for an unavailable group."""
+_LISTS_MAX: Final = 256
+
+
+def take_markers(delivered: Sequence[AnyMessage]) -> dict[AnyMessage, str]:
+    """Remove the valid markers from a whole delivery. Returns the letters for others, with their addressees."""
+    addressees = {}
+    for message in _candidates(delivered):
+        source = message.source
+        with suppress(ProtocolError):  # The application gets this error if it reads the headers.
+            time_us = source.time_us(message.offset)
+            if addressee := addressee_of(message.headers, queue=message.queue, time_us=time_us):
+                del message.headers[MARKER]
+                if addressee != source.target.subscription:
+                    addressees[message] = addressee
+    return addressees
+
+
+def _candidates(delivered: Sequence[AnyMessage]) -> Iterator[AnyMessage]:
+    """Apply rule 1. The messages of a source are adjacent, so this takes one step for each source."""
+    searched: Batch | Singles | None = None
+    has_name = False
+    start = 0
+    while start < len(delivered):
+        source = delivered[start].source
+        stop = start + source.stop - source.start
+        stored = source.singles if isinstance(source, SinglesSource) else source.batch
+        if stored is not searched:
+            searched = stored
+            has_name = _contains_name(stored)
+        if has_name:
+            yield from delivered[start:stop]
+        start = stop
+
+
+def _contains_name(stored: Batch | Singles) -> bool:
+    if isinstance(stored, Singles):
+        return _ENCODED_MARKER in b"".join(stored.headers.values())
+    header = stored.header
+    if not header.flags & HEADERS:
+        return False
+    headers_start = blobs_start(header) + header.body_bytes + header.key_bytes
+    return bytes(stored.data).find(_ENCODED_MARKER, headers_start) >= 0
+
+
+async def existing_subscriptions(
+    router: Router, queue: QueueInfo, expected: Collection[str], seconds: float
+) -> frozenset[str]:
+    """The queue's subscriptions, by rule 3. A recent list is used if it has all that are `expected`."""
+    lists, clock = router.subscription_lists, router.outside.clock
+    known = lists.get(queue.id, SubscriptionList())
+    if clock.monotonic() < known.until and (known.has_failed or known.names.issuperset(expected)):
+        return known.names
+    try:
+        reply = await router.call(ops.DESCRIBE_QUEUE(name=queue.name, after=-1), seconds)
+    except RaftqError:
+        known = SubscriptionList(known.names, clock.monotonic() + _FAILED_LIST_US, has_failed=True)
+    else:
+        names = frozenset(name for row in reply["partitions"] for name in row["subscriptions"])
+        known = SubscriptionList(names, clock.monotonic() + _LIST_US)
+    lists[queue.id] = known
+    if len(lists) > _LISTS_MAX:
+        del lists[next(iter(lists))]
+    return known.names
