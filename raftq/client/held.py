@@ -7,10 +7,10 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 from raftq.batch import Batch, read_header
-from raftq.client.client import AsyncClient
+from raftq.client.client import BaseClient
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
 from raftq.client.message import BaseMessage, Source, messages_of
@@ -74,7 +74,7 @@ class Step(NamedTuple):
 class HeldMessages:
     """The messages of one queue, and of no later one with its name. Its methods raise `RaftqError`."""
 
-    def __init__(self, client: AsyncClient, info: QueueInfo) -> None:
+    def __init__(self, client: BaseClient[Any], info: QueueInfo) -> None:
         self.name = info.name
         self.partitions = len(info.groups)
         self._client = client
@@ -83,7 +83,7 @@ class HeldMessages:
         self._reads = QueueReads(self._router, info, client.timeout)
 
     @classmethod
-    async def open(cls, client: AsyncClient, queue: str) -> Self:
+    async def open(cls, client: BaseClient[Any], queue: str) -> Self:
         router = client._router  # noqa: SLF001
         return cls(client, await router.recent_queue(queue, client.timeout))
 
@@ -305,7 +305,7 @@ async def first_letters(
 
 
 def unpack(
-    client: AsyncClient, info: QueueInfo, stored: StoredBatch, parts: list[Detail]
+    client: BaseClient[Any], info: QueueInfo, stored: StoredBatch, parts: list[Detail]
 ) -> Iterator[tuple[Detail, list[BaseMessage] | None]]:
     """Each part of a batch with its messages, still encrypted, or with None if they cannot be decoded."""
     target = reader_target(info, stored.partition)

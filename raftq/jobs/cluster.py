@@ -12,9 +12,10 @@ from raftq.calls.format import MalformedTask, decode
 from raftq.calls.ids import JobId, not_found
 from raftq.client.administration.message_status import UNKNOWN
 from raftq.client.client import BaseClient
+from raftq.client.held import Held, HeldMessages
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus
-from raftq.client.stored import read_stored
+from raftq.client.stored import StoredMessage, read_stored
 from raftq.client.transport.own_loop import refuse_deadlock
 from raftq.client.transport.url import parse_url
 from raftq.client.waiting import MessageWaits
@@ -195,12 +196,23 @@ class ClusterJob:
 
     async def _original_call_id(self) -> str | None:
         """Read it from the stored message, because a record from before a restore has another queue id."""
-        queue, partition, offset, _ = self._job_id
         with suppress(AccessDenied, QueueNotFound, MalformedTask):
-            stored = await read_stored(self._client, queue, partition=partition, offset=offset)
+            stored = await _message_at(self._client, self._job_id)
             if stored is not None:
                 return decode(stored.message.body).id
         return None
+
+
+async def _message_at(client: BaseClient[Any], job_id: JobId) -> StoredMessage | Held | None:
+    """The message at a job's position. A dead letter outlasts its log's retention, but a read leaves it out."""
+    queue, partition, offset, _ = job_id
+    stored = await read_stored(client, queue, partition=partition, offset=offset)
+    if stored is not None and not stored.is_absent:
+        return stored
+    with suppress(InvalidArgument):  # The queue may have no default subscription.
+        messages = await HeldMessages.open(client, queue)
+        return await messages.dead_at(partition, offset) or stored
+    return stored
 
 
 class ClusterJobs:
@@ -263,9 +275,7 @@ class ClusterJobs:
 
     async def _find(self, job_id: JobId) -> ClusterJob:
         with suppress(QueueNotFound, InvalidQueueName, MalformedTask):
-            stored = await read_stored(
-                self._client, job_id.queue, partition=job_id.partition, offset=job_id.offset
-            )
+            stored = await _message_at(self._client, job_id)
             if stored is not None:
                 call = decode(stored.message.body)
                 if JobId.of(call, stored.message) == job_id:

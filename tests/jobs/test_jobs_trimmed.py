@@ -14,7 +14,7 @@ def test_a_dead_job_is_found_after_its_message_was_removed(removal):
     jobs, token = Jobs(), "7" * 32
 
     async def scenario(client):
-        await client.create_queue("q", retention=3600, index_keys=True)
+        await client.create_queue("q", retain="log", index_keys=True)
         await client.send("q", encode(Call(task="charge", id=token)), key=b"k")
         await client.nack(await client.receive("q"), reject=True, reason="declined")
         await (client.trim("q", before=1) if removal == "trim" else client.delete_key("q", b"k"))
