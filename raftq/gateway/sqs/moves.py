@@ -18,13 +18,11 @@ from msgspec.structs import replace
 
 from raftq.client.message import Message
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
-from raftq.gateway.federation import partition_name
 from raftq.gateway.sqs import subscription_moves
 from raftq.gateway.sqs.call import Json, RequestShape, SqsCall, fetch
-from raftq.gateway.sqs.content import DEAD, SYSTEM, Headers
+from raftq.gateway.sqs.content import DEAD
 from raftq.gateway.sqs.errors import SqsError, check_range, invalid, translate
-from raftq.gateway.sqs.message_ids import original_id
-from raftq.gateway.sqs.publishing import publish_bodies
+from raftq.gateway.sqs.returning import publish_copies
 from raftq.gateway.sqs.sqs_queue import RESERVED, SqsQueue
 
 HISTORY: Final = 10
@@ -156,7 +154,8 @@ class _Mover:
                 if name is None:
                     raise SqsError("CouldNotDetermineMessageSource", "Give a DestinationArn.")
                 run = list(group)
-                await self._publish(await self._call.cache.get(client, name), run)
+                target = await self._call.cache.get(client, name)
+                await publish_copies(self._call, run, source=self._source, target=target)
                 await client.ack(run)
                 self._moved += len(run)
         except (RaftqError, SqsError):
@@ -168,30 +167,6 @@ class _Mover:
         # Any native sender can write this header, so it counts only for a real source queue.
         origin = str(message.headers.get(DEAD + "queue", ""))
         return self._task.destination or (origin if origin in self._origins else None)
-
-    async def _headers(self, message: Message) -> Headers:
-        """The copy is a new message. It keeps the deduplication id that the dead letter showed."""
-        given = message.headers
-        headers: Headers = {name: each for name, each in given.items() if not name.startswith(DEAD)}
-        if self._source.is_fifo and DEAD + "queue" in given:
-            dedup_id = await original_id(self._call, self._source, message)
-            headers[SYSTEM + "MessageDeduplicationId"] = dedup_id
-        return headers
-
-    async def _publish(self, target: SqsQueue, run: list[Message]) -> None:
-        await publish_bodies(
-            self._call.client,
-            target,
-            [self._call.stored_body(target, each.body) for each in run],
-            keys=[each.key for each in run],
-            headers=[await self._headers(each) for each in run],
-            dedup_id=[
-                f"moved {self._source.id} {partition_name(each, each.partition)} {each.offset}"
-                for each in run
-            ]
-            if target.deduplicates
-            else None,
-        )
 
 
 async def _run(call: SqsCall, source: SqsQueue, task: _Task, origins: list[str]) -> None:
