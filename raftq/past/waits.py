@@ -30,9 +30,11 @@ BEGAN: Final = "began"
 """The replay begins here, and the entries before it may be unknown. It concerns no partition."""
 ENDED: Final = "ended"
 """The replay ends here. It concerns no partition."""
+FILTER: Final = "filter"
+"""The subscription has the filter in `reason`, which is "" for none. It concerns no offset."""
 
 MARKERS: Final = frozenset((BEGAN, ENDED))
-KINDS: Final = frozenset((WAITING, BACKLOG, HELD, REMOVED, DEPARTED))
+KINDS: Final = frozenset((WAITING, BACKLOG, HELD, REMOVED, DEPARTED, FILTER))
 """The kinds of event that concern a partition, and that the table `events` does not have."""
 
 _BY_SCHEDULE: Final = frozenset(("published", "redriven", WAITING))
@@ -58,12 +60,23 @@ def opening(replay: Replay[QueueMachine]) -> Iterator[LogEvent]:
 def with_waits(replay: Replay[QueueMachine], events: Iterable[LogEvent]) -> Iterator[LogEvent]:
     """Like `with_due_times`, with the added events. `events` must have been made `for_waits`."""
     machine = replay.machine
+    known_filters: set[tuple[int, str, str]] = set()
+
+    def new_filter(event: LogEvent, partition: PartitionState, name: str) -> Iterator[LogEvent]:
+        text = partition.subscriptions[name].filter
+        if (event.queue, name, text) not in known_filters:
+            known_filters.add((event.queue, name, text))
+            yield event._replace(event=FILTER, subscription=name, reason=text, count=0)
+
     for event in with_due_times(machine, events):
         yield event
         if event.event == "published":
             partition = partition_of(machine, event)
             for name in partition.subscriptions:
+                yield from new_filter(event, partition, name)
                 yield event._replace(event=WAITING, subscription=name, move=partition.last_move)
+        elif event.event in {"delivered", HELD} and event.subscription is not None:
+            yield from new_filter(event, partition_of(machine, event), event.subscription)
         elif event.event == ARRIVED:
             partition = partition_of(machine, event)
             yield from backlog(partition, index=event.index, log_time=event.log_time)

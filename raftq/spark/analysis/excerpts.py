@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 
 from raftq.batch import PUBLISH, Batch, Buffer, read_stamp
 from raftq.calls.reading import task_name
+from raftq.endings import FILTERED
 from raftq.errors import Corrupted, ProtocolError
 from raftq.limits import MIB
 from raftq.log_replay import AppliedCommand, Replay
@@ -29,6 +30,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.guests import is_guest_id
 from raftq.queue.replies import Published
 from raftq.queue.state.partition import Partition
+from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.analysis.columns import TIME, codes, is_among
 from raftq.spark.batch_arrays import BatchArrays
 from raftq.storage.batch_index import stamped
@@ -256,13 +258,30 @@ class _Recorder:
         self._add_batch(step.body, (queue, number, first, now))
         partition = state_of(self._machine, queue, number)
         assert partition is not None, "it has accepted the batch"
-        kind = WAITING if partition.subscriptions else "published"
-        for start, stop, due in waits.due_times(partition, first, end, now):
-            for name in partition.subscriptions or [""]:
+        for name, low, high in self._wanted(partition, first, end) or [("", first, end)]:
+            kind = WAITING if name else "published"
+            for start, stop, due in waits.due_times(partition, low, high, now):
                 change = Change(
                     kind, queue, number, name, start, stop, due=due, move=partition.last_move
                 )
                 self._changes.append((*change, step.meta.index, now))
+
+    def _wanted(self, partition: Partition, first: int, end: int) -> list[tuple[str, int, int]]:
+        """The ranges of a new batch that each subscription wants. The others are taken off the journal.
+
+        With their events, an analysis would cost as much as if every subscription got every message.
+        """
+        if not partition.has_filtered:
+            return [(name, first, end) for name in partition.subscriptions]
+        filtered = {name: RangeSet() for name in partition.subscriptions}
+        others = []
+        for change in self._journal:
+            if change.kind == "discarded" and change.reason == FILTERED:
+                filtered[change.subscription].add(change.start, change.stop)
+            else:
+                others.append(change)
+        self._journal[:] = others
+        return [(name, *part) for name, own in filtered.items() for part in own.missing(first, end)]
 
     def _add_batch(self, data: Buffer, send: tuple[int, int, int, int]) -> None:
         self._sends.append(send)

@@ -19,7 +19,7 @@ from pyspark.sql import functions as sql
 
 from raftq.errors import Corrupted
 from raftq.past.events import HELD, KINDS
-from raftq.past.waits import BEGAN
+from raftq.past.waits import BEGAN, FILTER
 from raftq.queue.journal import DEPARTED
 from raftq.spark.analysis import excerpts, outlines, pairing, scans, shards
 from raftq.spark.analysis.datasets import dataset_of_rows
@@ -56,7 +56,8 @@ class History:
 
     The columns are queue_name, queue, subscription, partition, offset, key, due_at, left_at, reason and
     outcome. `outcome` is "discarded" or "dead", for `reason`, or "waiting", and `left_at` is then null.
-    A delayed message can leave before its `due_at`, or be due after `until`. Duplicates never wait.
+    A delayed message can leave before its `due_at`, or be due after `until`. Duplicates and filtered
+    messages never wait.
     """
     periods: DataFrame
     """The rows and columns of `attempts`, `earlier_attempts` and `waiting` together.
@@ -68,6 +69,11 @@ class History:
     - `is_given_back`: it was nacked without a count, a reason or a delay, as from a prefetch buffer.
     - `first_due_at`: when the message was due before it was given back any number of times.
     - `is_first`: the message has had no attempt before. `is_retry`: it has had one that failed.
+    """
+    filters: DataFrame
+    """The filter of each subscription that had messages: queue_name, subscription and filter.
+
+    `filter` is JSON text, or "" for none. A name has several rows if it was subscribed again with another.
     """
     gaps: list[str]
     """What the source lacks. It is empty unless gaps were allowed."""
@@ -172,12 +178,18 @@ def read_history(
             earlier_attempts=attempts.where(_is_before("delivered_at", start)),
             waiting=periods.where(sql.isnull("delivered_at")).select(*_WAITING),
             periods=periods,
+            filters=_filters(read.before(span.until).ranges),
             gaps=gaps,
             since=scans.moment(min(max(summary.first_time, start), last_time)),
             until=scans.moment(last_time),
             _staged=staged.pop_all(),
             _log_leases=log_leases,
         )
+
+
+def _filters(ranges: DataFrame) -> DataFrame:
+    notes = ranges.where(sql.col("event") == FILTER)
+    return notes.select("queue_name", "subscription", sql.col("reason").alias("filter")).distinct()
 
 
 def _periods(known: _Input, event_count: int, since: int) -> DataFrame:
@@ -297,7 +309,7 @@ def _errors(rows: DataFrame) -> list[str]:
 def _summarize(ranges: DataFrame) -> _Summary:
     micros = sql.unix_micros("log_time")
     # A delivery that is open at the start has a time from before the log, and an empty log has the time 0.
-    is_covered = ~sql.col("event").isin("delivered", HELD) & (micros > 0)
+    is_covered = ~sql.col("event").isin("delivered", HELD, FILTER) & (micros > 0)
     sent = sql.unix_micros("published_at")
     (row,) = ranges.agg(
         sql.sum("count").alias("event_count"),

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from raftq.endings import DELIVERY_LIMIT, REPEATED
+from raftq.endings import DELIVERY_LIMIT, FILTERED, REPEATED
 from raftq.past.events import HELD
 from raftq.past.waits import BACKLOG
 from raftq.queue.journal import REMOVED, WAITING
@@ -292,8 +292,9 @@ class _Periods:
     def is_dropped(self, since: int) -> np.ndarray:
         """Whether a row is no period after all, or was over before `since`."""
         ranges, starts = self._ranges, self._starts
-        is_duplicate = self._next_is("discarded") & ranges.has_reason(REPEATED)[starts.next]
-        dropped = ~self._is_attempt & (is_duplicate | ranges.is_fatal(starts.own, starts.next))
+        ends_at_publish = ranges.has_reason(REPEATED) | ranges.has_reason(FILTERED)
+        never_waited = self._next_is("discarded") & ends_at_publish[starts.next]
+        dropped = ~self._is_attempt & (never_waited | ranges.is_fatal(starts.own, starts.next))
         dropped |= coalesce(self.times["ended_at"], ranges.time[starts.next]) < since
         waiting = self._is_waiting
         dropped[waiting] |= ranges.precedes_any(starts.last[waiting], self._restatements)

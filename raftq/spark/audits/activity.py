@@ -18,6 +18,7 @@ from itertools import accumulate
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from raftq.endings import FILTERED
 from raftq.limits import SECOND
 from raftq.past.events import IMPORTED, KINDS, LogEvent
 
@@ -65,7 +66,8 @@ class Activity:
             publishes = self.publishes[event.queue, event.partition]
             _remove_from(publishes, event.offset)
             _extend(publishes, _TimedRange(event.offset, event.stop, event.published_at))
-        if kind not in KINDS:
+        # A filter's normal work would hide the discards that matter.
+        if kind not in KINDS or (kind == "discarded" and event.reason == FILTERED):
             return
         counts = self.counts[event.queue, event.log_time // _HOUR]
         counts[kind] += event.count

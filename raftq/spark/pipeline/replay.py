@@ -17,6 +17,7 @@ from raftq.client.partitions import PartitionClient
 from raftq.client.results import SubscriptionCounts
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
+from raftq.filters import encode_filter
 from raftq.limits import SECOND
 from raftq.parsing import parse_choice
 from raftq.plurals import abridged
@@ -354,8 +355,21 @@ def _create_missing(
         return created
 
     created = settings.connection.call(create)
-    target = ReplayTarget(settings.connection, existing | created, secrets.token_hex(16))
+    filters = settings.connection.call(partial(_filters_of, existing))
+    target = ReplayTarget(settings.connection, existing | created, secrets.token_hex(16), filters)
     return target, [info.name for info in created.values()]
+
+
+async def _filters_of(
+    queues: dict[str, QueueInfo], client: PartitionClient
+) -> dict[str, dict[str, str]]:
+    texts = {}
+    for name, info in queues.items():
+        if filters := (await client.describe_queue(info.name)).filters:
+            texts[name] = {
+                subscription: encode_filter(own) for subscription, own in filters.items()
+            }
+    return texts
 
 
 def _ends(target: ReplayTarget) -> dict[QueuePartition, int]:
@@ -437,7 +451,12 @@ def _verify(
         repeats = sum(each.repeats[name, partition] for each in played)
         outcomes = None
         if name not in consumed:
-            outcomes = Outcomes(counts_before[name, partition], counts[name, partition], repeats)
+            filtered = Counter[str]()
+            for each in played:
+                filtered.update(each.filtered.get((name, partition), {}))
+            outcomes = Outcomes(
+                counts_before[name, partition], counts[name, partition], repeats, filtered
+            )
         checks.append(Check(target.queues[name], partition, offsets, expected, outcomes))
     count = min(executors.slots, len(checks))
     shares = [checks[at::count] for at in range(count)]

@@ -33,6 +33,7 @@ from raftq.spark.pipeline.replaying import player
 from raftq.spark.pipeline.replaying.audience import Flow, Numbered
 from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT
 from raftq.spark.pipeline.replaying.player import Played, ReplaySchedule, ReplayTarget
+from raftq.spark.pipeline.replaying.wanted import Filters
 from raftq.task_groups import together
 
 _ACKNOWLEDGEMENT_SECONDS: Final = 1.0
@@ -50,6 +51,8 @@ class RecordedSubscription(NamedTuple):
     slots: int
     """How many handled them: an estimate, unless the user has said."""
     is_doubtful: bool = False
+    filter: str = ""
+    """The canonical text of its filter."""
 
 
 class Fleet(NamedTuple):
@@ -135,6 +138,10 @@ class Consumers:
                     typical_us=source.typical_us,
                 )
                 self._by_queue[source.queue].append(_Subscription(source, slots))
+        self._filters = {
+            queue: Filters({one.source.name: one.source.filter for one in subscriptions})
+            for queue, subscriptions in self._by_queue.items()
+        }
 
     async def run(self, schedule: ReplaySchedule | None) -> Consumed:
         async def publish() -> None:
@@ -177,18 +184,24 @@ class Consumers:
         self._is_resumed |= is_stored
         offsets = blocks.to_list(rows["offset"])
         repeats = blocks.to_list(rows[IS_REPEAT])
+        uninterested = self._filters[first.flow.queue].uninterested(rows)
+        add = partial(self._add, first.flow, is_stored=is_stored)
         messages = [
-            Sent(offset, 0 if is_repeat else self._add(first.flow, offset, is_stored=is_stored))
-            for offset, is_repeat in zip(offsets, repeats, strict=True)
+            Sent(offset, 0 if is_repeat else add(offset, names))
+            for offset, is_repeat, names in zip(offsets, repeats, uninterested, strict=True)
         ]
         self._origins.note_sent(first, messages)
         self._noted.set()
         delays = [message.delay_us for message in messages]
         return delays if any(delays) else None
 
-    def _add(self, flow: Flow, offset: int, *, is_stored: bool) -> int:
+    def _add(
+        self, flow: Flow, offset: int, uninterested: frozenset[str], *, is_stored: bool
+    ) -> int:
         """Count a message in the recorded figures, and return the delay to publish it with."""
-        subscriptions = self._by_queue[flow.queue]
+        subscriptions = [
+            one for one in self._by_queue[flow.queue] if one.source.name not in uninterested
+        ]
         delays = []
         retry_delay_us = 0
         for subscription in subscriptions:

@@ -4,6 +4,7 @@ The attempts stay on the executors, in packed blocks. The driver gets one row fo
 """
 
 import tempfile
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -135,10 +136,30 @@ def read_attempts(
         ]
         if span.since is not None:
             notes += _earlier_backlogs(history, span.since)
-        subscriptions = _subscriptions(blocks, slots)
+        subscriptions = _with_filters(_subscriptions(blocks, slots), history)
         # A replay can take days, in which the source's disks would fill up.
         history.end_log_leases()
         yield RecordedAttempts(subscriptions, notes, executors, blocks)
+
+
+def _with_filters(
+    subscriptions: list[RecordedSubscription], history: History
+) -> list[RecordedSubscription]:
+    """Raises: InvalidArgument if one name has had several filters."""
+    filters = defaultdict[tuple[str, str], list[str]](list)
+    for row in history.filters.collect():
+        filters[row.queue_name, row.subscription].append(row["filter"])
+    known = []
+    for subscription in subscriptions:
+        texts = filters[subscription.queue, subscription.name]
+        if len(texts) > 1:
+            raise InvalidArgument(
+                f"subscription {subscription.name!r} of queue {subscription.queue!r} was created again "
+                "with another filter, so its consumers cannot be played; replay a log archive with "
+                "--since or --until, or leave out --consumers"
+            )
+        known.append(subscription._replace(filter=texts[0]))
+    return known
 
 
 def _earlier_backlogs(history: History, since: int) -> list[str]:

@@ -12,6 +12,7 @@ from typing import Final
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, RaftqError
+from raftq.filters import decode_filter, encode_filter
 from raftq.spark.connection import Connection
 from raftq.spark.pipeline.consumers.playing import RecordedSubscription
 from raftq.spark.pipeline.measurements import SubscriptionReport
@@ -44,7 +45,7 @@ def refuse_unsuitable(
             continue
         problem = _unsuitable_option(queue, played, verify=verify)
         if problem is None:
-            problem = connection.call(partial(_other_traffic, queue.name, subscription.name))
+            problem = connection.call(partial(_other_use, queue.name, subscription))
         if problem is not None:
             raise InvalidArgument(
                 f"consumers cannot be played on queue {queue.name!r}: {problem}; "
@@ -68,10 +69,15 @@ def _unsuitable_option(queue: QueueInfo, played: set[str], *, verify: bool) -> s
     return None
 
 
-async def _other_traffic(queue: str, subscription: str, client: PartitionClient) -> str | None:
+async def _other_use(
+    queue: str, recorded: RecordedSubscription, client: PartitionClient
+) -> str | None:
+    subscription = recorded.name
     if subscription not in (await client.describe_queue(queue)).subscriptions:
         return None
     description = await client.describe_queue(queue, subscription=subscription)
+    if encode_filter(description.filter) != recorded.filter:
+        return f"its subscription {subscription!r} differs from the recorded one in its filter"
     if description.depth:
         return f"its subscription {subscription!r} holds {description.depth:,} other messages"
     if description.outlook.waiting_consumers:
@@ -94,7 +100,8 @@ def subscribed(
     async def subscribe(client: PartitionClient) -> None:
         for subscription in subscriptions:
             queue = target.queues[subscription.queue].name
-            await client.subscribe(queue, subscription.name, start="latest")
+            wanted = decode_filter(subscription.filter) or None
+            await client.subscribe(queue, subscription.name, start="latest", filter=wanted)
         for queue in kept:
             await client.subscribe(queue, KEEPER, start="latest")
 

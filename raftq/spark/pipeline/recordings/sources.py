@@ -126,12 +126,17 @@ async def _open_cluster(
 
 
 async def _discarded(client: PartitionClient, name: str) -> dict[int, tuple[int, int]]:
-    """By partition, where the oldest subscription starts and how many messages it has discarded."""
+    """By partition, where the oldest subscription starts and how many messages it has discarded.
+
+    A filtered subscription is left out, because its count says nothing about duplicates.
+    """
+    description = await client.describe_queue(name)
     return {
         each.partition: min(
             (each.next_offset - one.depth - one.settled - one.dead - one.discarded, one.discarded)
-            for one in each.subscriptions.values()
+            for subscription, one in each.subscriptions.items()
+            if subscription not in description.filters
         )
-        for each in (await client.describe_queue(name)).partitions
-        if each.subscriptions
+        for each in description.partitions
+        if each.subscriptions.keys() - description.filters.keys()
     }

@@ -4,6 +4,7 @@ player.py         publishes on schedule and reads the target back, on an executo
 audience.py       what the player tells the consumers that are played beside it
 dedup_ids.py      makes the target discard the duplicates that the source discarded
 time_order.py     sorts a partition into the source's delivery order
+wanted.py         which messages the filters of subscriptions want
 deliverable.py    checks that consumers can receive what was stored
 plots.py          draws the measurements
 """

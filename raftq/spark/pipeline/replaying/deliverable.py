@@ -2,8 +2,8 @@
 
 A queue can store a message and never deliver it: as a duplicate, or because it is late, has expired
 or overflows. A subscription counts each of those as dead or discarded. If the counts grew only by
-the duplicates that the replay intended, nothing was lost. Otherwise the check looks for proof that
-the others were delivered first, or were not replayed messages.
+the duplicates that the replay intended and by what filters do not want, nothing was lost. Otherwise the
+check looks for proof that the others were delivered first, or were not replayed messages.
 """
 
 from collections import Counter
@@ -22,6 +22,8 @@ class Outcomes(NamedTuple):
     before: Mapping[str, SubscriptionCounts]
     after: Mapping[str, SubscriptionCounts]
     repeats: int
+    filtered: Mapping[str, int] = {}
+    """How many of the other messages each subscription does not want."""
 
 
 async def find_problem(
@@ -34,7 +36,7 @@ async def find_problem(
     """Why consumers may not get the messages at the offsets `replayed`, or None."""
     if not replayed:
         return None
-    config, (before, after, repeats) = queue.config, outcomes
+    config, (before, after, repeats, filtered) = queue.config, outcomes
     waiting_us = config.get("delay_us") or config.get("reorder_window_us", 0)
     if 0 < config.get("message_ttl_us", 0) <= waiting_us:
         return "its message_ttl ends before its messages become ready"
@@ -44,7 +46,8 @@ async def find_problem(
     # A subscription that began meanwhile also counts as discarded what the others had settled.
     for name in sorted(before.keys() & after.keys() or after):
         then, now = before.get(name, SubscriptionCounts()), after[name]
-        unexplained = now.dead + now.discarded - then.dead - then.discarded - repeats
+        intended = repeats + filtered.get(name, 0)
+        unexplained = now.dead + now.discarded - then.dead - then.discarded - intended
         if unexplained < 0 < repeats:
             return f"subscription {name!r} got duplicates that the source had discarded"
         if unexplained <= 0:
@@ -64,7 +67,7 @@ async def find_problem(
             unsettled = await client.unsettled(queue, partition, start)
             parts = (part for each in unsettled for part in ours.covered(each.start, each.stop))
             pending = sum(high - low for low, high in parts)
-            unexplained = min(unexplained, ours.count() - repeats - pending)
+            unexplained = min(unexplained, ours.count() - intended - pending)
         if unexplained > 0:
             return (
                 f"subscription {name!r} discarded or dead-lettered up to {unexplained:,} replayed "

@@ -11,7 +11,7 @@ source's decisions are made again here, from the recorded log times: `dedup_ids`
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
@@ -43,6 +43,7 @@ from raftq.spark.pipeline.replaying import deliverable
 from raftq.spark.pipeline.replaying.audience import Audience, Flow, Numbered
 from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, DuplicateMarker, TargetIds
 from raftq.spark.pipeline.replaying.time_order import TimeOrder
+from raftq.spark.pipeline.replaying.wanted import Filters
 from raftq.task_groups import at_most, together
 
 _UNPACED_SHARDS: Final = 4
@@ -70,6 +71,8 @@ class ReplayTarget(NamedTuple):
     connection: Connection
     queues: dict[str, QueueInfo]
     run: str
+    filters: Mapping[str, Mapping[str, str]] = {}
+    """The texts of the filters that the queues had before the replay, by subscription."""
 
     def producer_name(self, source_partition: int) -> str:
         return f"replay/{self.run}/{source_partition}"
@@ -117,6 +120,8 @@ class Played:
     cpu_seconds: float = 0.0
     repeats: Counter[QueuePartition] = field(default_factory=Counter)
     doubts: list[QueuePartition] = field(default_factory=list)
+    filtered: dict[QueuePartition, Counter[str]] = field(default_factory=dict)
+    """Like `repeats`, the messages that each subscription of the target is to filter out."""
 
 
 class _Feed:
@@ -259,6 +264,7 @@ class _Player:
         self._cursor = cursor
         self._flows: dict[tuple[QueuePartition, int], _Flow] = {}
         self._played = Played()
+        self._filters = {name: Filters(texts) for name, texts in target.filters.items()}
 
     async def run(self) -> Played:
         shards = self._recording.shards
@@ -303,8 +309,11 @@ class _Player:
                 await together(self._publish(source, *each) for each in routed)
 
     async def _publish(self, source: QueuePartition, partition: int, rows: pa.RecordBatch) -> None:
+        name, source_partition = source
+        if name in self._filters:
+            filtered = self._played.filtered.setdefault((name, partition), Counter())
+            filtered.update(self._filters[name].count_filtered(rows))
         if (source, partition) not in self._flows:
-            name, source_partition = source
             queue = self._target.queues[name]
             producer = self._target.producer_name(source_partition)
             self._flows[source, partition] = _Flow(

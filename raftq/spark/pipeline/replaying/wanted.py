@@ -1,0 +1,45 @@
+"""Tells which replayed messages a subscription's filter wants. The others are no loss if it never gets them."""
+
+from collections import Counter
+from collections.abc import Mapping
+
+import pyarrow as pa
+
+from raftq.batch import decode_headers
+from raftq.errors import ProtocolError
+from raftq.filters import Matcher
+from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT
+
+
+class Filters:
+    """The filters of one queue, from their canonical texts by subscription."""
+
+    def __init__(self, texts: Mapping[str, str]) -> None:
+        self._names = [name for name, text in texts.items() if text]
+        self._matcher = Matcher(texts[name] for name in self._names)
+
+    def uninterested(self, rows: pa.RecordBatch) -> list[frozenset[str]]:
+        """For each row, the subscriptions that do not want it."""
+        if not self._names:
+            return [frozenset()] * len(rows)
+        headers = blocks.to_list(rows["raw_headers"])
+        by_headers = {encoded: self._uninterested_in(encoded) for encoded in set(headers)}
+        return [by_headers[encoded] for encoded in headers]
+
+    def count_filtered(self, rows: pa.RecordBatch) -> Counter[str]:
+        """How many rows each subscription filters out. A duplicate is discarded before it is matched."""
+        counts = Counter[str]()
+        if self._names:
+            repeats = blocks.to_list(rows[IS_REPEAT])
+            for names, is_repeat in zip(self.uninterested(rows), repeats, strict=True):
+                if not is_repeat:
+                    counts.update(names)
+        return counts
+
+    def _uninterested_in(self, encoded: bytes | None) -> frozenset[str]:
+        try:
+            mask = self._matcher.match(decode_headers(encoded or b""))
+        except ProtocolError:  # The state machine takes such headers for none.
+            mask = 0
+        return frozenset(name for bit, name in enumerate(self._names) if not mask >> bit & 1)
