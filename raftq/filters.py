@@ -11,6 +11,7 @@ Rules:
 """
 
 import json
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
@@ -33,6 +34,8 @@ MAX_PATTERN_STATES: Final = 16_384
 
 _ONE_WORD: Final = "*"
 _ANY_WORDS: Final = "#"
+_STATES_PER_STEP: Final = 2_048
+"""A word costs one more step for each this many states of the automaton."""
 _INTEGERS: Final = range(-1 << 64, 1 << 64)
 _to_json: Final = json.JSONEncoder(separators=(",", ":"), sort_keys=True).encode
 
@@ -201,7 +204,7 @@ def pattern_states(texts: Iterable[str]) -> int:
 
 
 class _Automaton:
-    """All wildcard patterns on one header. It never backtracks, so each word of a value takes one step.
+    """All wildcard patterns on one header. It never backtracks, so it reads each word of a value once.
 
     A set of states is an integer. A pattern has one bit before each of its words, and one at its end.
     """
@@ -230,11 +233,15 @@ class _Automaton:
         self._any_words = self._by_word.pop(_ANY_WORDS, 0)
         self._start |= (self._start & self._any_words) << 1
 
-    def match(self, value: str) -> tuple[int, int]:
-        """The filters that have a pattern for this value, and the steps that it took to find them."""
+    def match(self, value: str, most: int) -> tuple[int, int]:
+        """The filters that have a pattern for this value, and the steps; see `Matcher.match_counting`."""
         by_word, one_word, any_words = self._by_word, self._one_word, self._any_words
         states = self._start
         words = _words(value)
+        weight = 1 + self._ends.bit_length() // _STATES_PER_STEP
+        steps = weight * len(words)
+        if steps > most:
+            return 0, steps
         for word in words:
             advancing = states & (by_word.get(word, 0) | one_word)
             states = advancing << 1 | states & any_words
@@ -242,7 +249,7 @@ class _Automaton:
                 break
             states |= (states & any_words) << 1
         ends = states & self._ends
-        steps = len(words) + ends.bit_count()
+        steps += ends.bit_count()
         filters = 0
         while ends:
             end = ends.bit_length() - 1
@@ -275,17 +282,15 @@ class Matcher:
     The text "" is no filter, and matches every message.
     """
 
-    __slots__ = ("_by_header_count", "_tests", "everyone")
+    __slots__ = ("_by_header_count", "_tests")
 
     def __init__(self, texts: Iterable[str]) -> None:
-        self.everyone = 0
         self._by_header_count = [0] * (MAX_FILTER_HEADERS + 1)
         """The filters that name no header, one header, and so on."""
         wanted: dict[str, list[tuple[FilterValue, int]]] = {}
         for position, text in enumerate(texts):
             bit = 1 << position
             conditions = decode_filter(text)
-            self.everyone |= bit
             self._by_header_count[len(conditions)] |= bit
             for name, values in conditions.items():
                 wanted.setdefault(name, []).extend((value, bit) for value in values)
@@ -297,11 +302,14 @@ class Matcher:
 
     def match(self, headers: Mapping[str, FilterValue]) -> int:
         """The mask of the filters that match."""
-        mask, _ = self.match_counting(headers)
+        mask, _ = self.match_counting(headers, sys.maxsize)
         return mask
 
-    def match_counting(self, headers: Mapping[str, FilterValue]) -> tuple[int, int]:
-        """The mask of the filters that match, and the steps that their patterns took."""
+    def match_counting(self, headers: Mapping[str, FilterValue], most: int) -> tuple[int, int]:
+        """The mask of the filters that match, and the steps that their patterns took.
+
+        If the steps exceed `most`, it may have stopped early, and the mask is invalid.
+        """
         # Item n has the filters of which n more headers must match.
         lacking = self._by_header_count.copy()
         steps = 0
@@ -311,7 +319,7 @@ class Matcher:
                 continue
             passed = test.by_value.get((type(value), value), 0)
             if test.automaton is not None and isinstance(value, str):
-                by_pattern, taken = test.automaton.match(value)
+                by_pattern, taken = test.automaton.match(value, most - steps)
                 passed |= by_pattern
                 steps += taken
             for count in range(MAX_FILTER_HEADERS if passed else 0):

@@ -57,7 +57,14 @@ from raftq.batch.format import (
     verify_checksum,
     with_queue,
 )
-from raftq.batch.headers import EncodedHeaders, Headers, HeaderValue, decode_headers, encode_headers
+from raftq.batch.headers import (
+    EncodedHeaders,
+    Headers,
+    HeaderValue,
+    decode_headers,
+    encode_headers,
+    significant_bits,
+)
 from raftq.batch.measuring import Remainder, largest_single
 from raftq.batch.singles import Singles, read_singles, verify_singles
 from raftq.batch.splitting import encode_single, singles_size
@@ -113,6 +120,7 @@ __all__ = [
     "read_identity",
     "read_singles",
     "read_stamp",
+    "significant_bits",
     "singles_size",
     "unpacked",
     "unpacked_bytes",

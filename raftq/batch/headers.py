@@ -8,7 +8,7 @@ Rules:
    be kept from decoding tags.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import cbor2
@@ -83,6 +83,30 @@ def decode_headers(encoded: bytes) -> dict[str, HeaderValue]:
     if position != len(encoded):
         raise ProtocolError("the headers of a message have trailing bytes")
     return headers
+
+
+def significant_bits(encoded: bytes, is_read: Callable[[str], bool]) -> int:
+    """The bits of valid headers that decide their validity, their names and the values that are read.
+
+    Any bytes of this length that agree with `encoded` in these bits are valid too, and have those values.
+    The result applies to `int.from_bytes(encoded)`.
+    """
+    significant = bytearray(b"\xff" * len(encoded))
+    _, pairs, position = _head(encoded, 0)
+    for _ in range(pairs):
+        name, start = _item(encoded, position)
+        value, position = _item(encoded, start)
+        if is_read(str(name)):
+            continue
+        if isinstance(value, bytes):
+            ignored = bytes(len(value))
+        elif isinstance(value, str):
+            # The top bits show that the text is ASCII. Other text might be invalid UTF-8.
+            ignored = b"\x80" * len(value) if value.isascii() else b""
+        else:
+            ignored = bytes(position - start - 1)
+        significant[position - len(ignored) : position] = ignored
+    return int.from_bytes(significant)
 
 
 def _head(encoded: bytes, position: int) -> tuple[int, int, int]:

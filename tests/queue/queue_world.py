@@ -317,6 +317,8 @@ def check_retention(partition):
             for reason, gone in subscription.discarded_ranges.items()
         }
         for reason, count in subscription.discarded.items():
+            if reason == "filtered":
+                continue  # Its oldest ranges are forgotten, and truncation counts it with "settled".
             assert count == remembered.get(reason, 0) + subscription.released.get(reason, 0)
         below = max(0, partition.line.released - subscription.start)
         assert below + subscription.folded.count() == sum(subscription.released.values())

@@ -4,7 +4,7 @@ import pytest
 from queue_random import RandomRun
 from queue_world import all_bytes, copy_of
 
-from raftq.queue.commands import encode_configure
+from raftq.queue.commands import encode_configure, encode_subscribe
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.move import BEGIN, FOLLOW, STAGE, Move, encode_move
 from raftq.queue.config import QueueConfig
@@ -16,6 +16,9 @@ from raftq.queue.state.partition import FoldProgress
 def machine():
     random_run = RandomRun(1)
     random_run.world.apply(encode_activate_level())
+    random_run.world.operate(
+        encode_subscribe, subscription="some", start="latest", filter='{"a":[1]}'
+    )
     for _ in range(60):
         random_run.step()
     random_run.world.apply(encode_move(Move(BEGIN, queue=99, partition=0, move=1)))
@@ -47,6 +50,8 @@ def owners(state):
     for partition in state.partitions.values():
         yield from (partition.line, partition.backlog, partition.timers)
         yield from (partition, partition.origins, partition.evicted)
+        if partition.has_filtered:
+            yield partition.filters
         yield from partition.producers.values()
         yield from partition.subscriptions.values()
 

@@ -6,7 +6,7 @@ Sessions store their errors as replies. Those texts are therefore snapshot data,
 from collections.abc import Iterator
 from typing import Final
 
-from raftq.endings import CANCELLED, SETTLED_BEFORE
+from raftq.endings import CANCELLED, FILTERED, SETTLED_BEFORE
 from raftq.machine import Applied, Meta
 from raftq.queue.commands.offsets import Cancel
 from raftq.queue.effects import Result
@@ -86,9 +86,14 @@ def _in_flight(subscription: Subscription, chosen: RangeSet) -> Iterator[tuple[i
 
 
 def _finished(subscription: Subscription, chosen: RangeSet) -> Iterator[tuple[int, int]]:
-    """A subscription that is still getting its backlog lists it as finished, but has not had it yet."""
+    """A subscription that is still getting its backlog lists it as finished, but has not had it yet.
+
+    Nor has it had what it filtered.
+    """
     never_had = subscription.discarded_ranges.get(SETTLED_BEFORE, RangeSet())
+    filtered = subscription.discarded_ranges.get(FILTERED, RangeSet())
     for start, stop in chosen:
         first = min(max(start, subscription.start), stop)
         for part in subscription.finished.covered(first, stop):
-            yield from never_had.missing(*part)
+            for wanted in filtered.missing(*part):
+                yield from never_had.missing(*wanted)

@@ -323,7 +323,12 @@ def _implied_standings(
     for low, high in subscription.finished.covered(truncated_to, stop):
         if start < low:
             yield Standing(start, low, READY)
-        yield Standing(low, high, SETTLED)
+        # A filtered message whose range is forgotten must not pass for a settled one.
+        known_from = min(max(low, subscription.filtered_from), high)
+        if low < known_from:
+            yield Standing(low, known_from, RELEASED)
+        if known_from < high:
+            yield Standing(known_from, high, SETTLED)
         start = high
     if start < stop:
         yield Standing(start, stop, READY)

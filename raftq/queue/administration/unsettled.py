@@ -9,6 +9,7 @@ from raftq import levels
 from raftq.endings import (
     CANCELLED,
     FAILURES,
+    FILTERED,
     FORMER_DEAD_LETTERS,
     OVERFLOW,
     REPEATED,
@@ -145,10 +146,29 @@ def undelivered(partition: Partition, start: int) -> dict[str, Any]:
     for subscription in subscriptions:
         missed = _missed(partition, subscription, start, stop)
         parts = [left for part in parts for left in missed.covered(*part)]
+    if partition.has_filtered:
+        parts = [left for part in parts for left in _unwanted(partition, *part).missing(*part)]
     if not parts and stop < partition.next_offset:
         parts = [(stop, stop)]  # The caller continues after the last range.
-    dropped = min(each.discarded.get(OVERFLOW, 0) for each in partition.subscriptions.values())
+    overflows = {each: each.discarded.get(OVERFLOW, 0) for each in subscriptions}
+    # A filtered subscription counts only the dropped messages that it wanted.
+    unfiltered = [count for each, count in overflows.items() if not each.filter]
+    dropped = min(unfiltered, default=max(overflows.values()))
     return {"ranges": parts[:_PAGE_RANGES], "dropped": dropped}
+
+
+def _unwanted(partition: Partition, start: int, stop: int) -> RangeSet:
+    """The messages in [start, stop) that a subscription has filtered, and that no other wanted."""
+    unwanted = RangeSet()
+    wanted: list[tuple[int, int]] = []
+    for subscription in partition.subscriptions.values():
+        filtered = subscription.discarded_ranges.get(FILTERED, RangeSet())
+        for part in filtered.covered(start, stop):
+            unwanted.include(*part)
+        wanted += filtered.missing(max(start, subscription.start), stop)
+    for part in wanted:
+        unwanted.take(*part)
+    return unwanted
 
 
 def _missed(partition: Partition, subscription: Subscription, start: int, stop: int) -> RangeSet:

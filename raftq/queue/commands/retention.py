@@ -20,7 +20,7 @@ class OutcomeCount(NamedTuple):
 
     subscription: str
     outcome: str
-    """Either "settled" or the discard reason."""
+    """It is "settled", "settled_or_filtered" or the discard reason."""
     messages: int
 
 

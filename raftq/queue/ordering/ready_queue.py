@@ -204,7 +204,8 @@ class FifoQueue:
 
     def _set_aside(self, stop: int) -> None:
         """Copy the new range below `stop` to `waiting`. The caller then moves `first`."""
-        self.waiting.add(self.new(self.first, stop))
+        if self.first < stop:
+            self.waiting.add(self.new(self.first, stop))
 
     def publish(self, start: int, stop: int) -> None:
         if start != self.last:
@@ -212,6 +213,13 @@ class FifoQueue:
             self.first = start
         self.last = stop
         self.messages += stop - start
+
+    def publish_ranges(self, ranges: list[tuple[int, int]]) -> None:
+        """`publish` for ascending ranges that do not touch, at a fraction of the cost."""
+        self.publish(*ranges[0])
+        if len(ranges) > 1:
+            self.wake(ranges[1:-1])
+            self.publish(*ranges[-1])
 
     def new_range_after(self, start: int, count: int) -> tuple[int, int] | None:
         """The new range after `count` messages are published at `start`; None if others come before it."""

@@ -95,6 +95,7 @@ def apply_options(
             partition.line.annul(base + position, base + position + 1)
     available = partition.available
     if partition.filters.matcher is not None:
+        state.apply_cost += header.count // 2
         masks = filtering.masks_of(partition, header, body)
         available = filtering.discard_unwanted(partition, masks, base, dict(repeated))
     effects: dict[Effect, None] = {}
@@ -110,6 +111,9 @@ def apply_options(
             for start, stop in list(subscription.finished.missing(*part)):
                 span = Span(start, stop, 0, 0, ())
                 effects |= dict.fromkeys(expire(partition, subscription, span, now))
+        if subscription.filter:
+            filtering.enqueue_wanted(partition, subscription, base, end)
+            continue
         for start, stop in list(subscription.finished.missing(base, end)):
             partition.enqueue(subscription, start, stop)
     return repeated, (*available, *effects)

@@ -12,16 +12,23 @@ Rules:
 from collections.abc import Iterable, Sequence
 from itertools import chain
 from operator import xor
+from typing import Final
 
-from raftq.batch import HEADERS, Batch, Buffer, Header
+from raftq.batch import HEADER_BYTES, HEADERS, Batch, Buffer, Header, columns_bytes
 from raftq.endings import FILTERED
-from raftq.errors import ProtocolError
+from raftq.errors import NotInstalled, ProtocolError
 from raftq.queue.effects import Available
+from raftq.queue.ordering.ready_queue import FifoQueue
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 
 KEPT_RANGES = 4_096
 """A subscription keeps this many ranges of filtered offsets, and one more for each unfinished message."""
+_CHECKS_PER_KEPT_RANGES: Final = 4
+_RANGE_STEPS: Final = 3
+"""To add one range of wanted messages to a subscription."""
+_ORDERED_RANGE_STEPS: Final = 10
+"""The same with fairness, and for each level of a queue with priorities."""
 
 
 def masks_of(partition: Partition, header: Header, body: Buffer) -> list[int]:
@@ -29,31 +36,59 @@ def masks_of(partition: Partition, header: Header, body: Buffer) -> list[int]:
     matcher = partition.filters.matcher
     assert matcher is not None, "no subscription has a filter"
     try:
-        return matcher.masks(_encoded_headers(header, body))
+        encoded = _encoded_headers(header, body)
     except ProtocolError:
-        return matcher.masks([b""]) * header.count
+        encoded = [b""] * header.count
+    except NotInstalled as error:
+        # Apply would make a reply of a RaftqError, and this replica would go on with another state.
+        raise ImportError(str(error)) from error
+    return matcher.match_all(encoded).masks
 
 
 def work(partition: Partition, header: Header, body: Buffer, most: int) -> int:
-    """The steps that filtering a batch takes, or some number above `most`.
+    """The steps that filtering a batch takes, or some number above `most`. A step is about a microsecond.
 
-    Raises: ProtocolError if the batch's headers cannot be read.
+    Raises: ProtocolError if the batch's headers cannot be read; NotInstalled.
     """
     matcher = partition.filters.matcher
     if matcher is None:
         return 0
-    encoded = _encoded_headers(header, body)
-    steps = matcher.work(encoded, most)
-    if steps > most:
-        return steps
-    masks = matcher.masks(encoded)
-    return steps + sum(map(int.bit_count, map(xor, masks, masks[1:])))
+    masks, steps, error = matcher.match_all(_encoded_headers(header, body), most)
+    if error is not None:
+        raise error
+    ranges = sum(map(int.bit_count, map(xor, masks, masks[1:]))) // 2
+    priorities = partition.config.priorities
+    is_ordered = partition.is_fair or priorities > 1
+    range_steps = _ORDERED_RANGE_STEPS * priorities if is_ordered else _RANGE_STEPS
+    return steps + header.count + 2 * len(partition.subscriptions) + ranges * range_steps
 
 
 def _encoded_headers(header: Header, body: Buffer) -> list[bytes]:
     if not header.flags & HEADERS:
         return [b""] * header.count
+    if header.count == 1 and not header.codec:
+        skipped = columns_bytes(header.flags, 1) + header.body_bytes + header.key_bytes
+        return [bytes(body[HEADER_BYTES + skipped :])]
     return Batch(body, header).encoded_headers()
+
+
+def enqueue_single(
+    partition: Partition, header: Header, body: Buffer, offset: int
+) -> tuple[Available, ...]:
+    """A shortcut for one message without options in a plain queue; returns whom to wake."""
+    (mask,) = masks_of(partition, header, body)
+    stop = offset + 1
+    edges = [offset, stop]
+    available: tuple[Available, ...] = ()
+    for position, subscription in enumerate(partition.subscriptions.values()):
+        if mask >> position & 1:
+            subscription.ready_queue.publish(offset, stop)
+            available += subscription.available
+        else:
+            _discard(partition, subscription, edges, 1)
+    if not mask:
+        partition.filters.unmatched += partition.backlog.uncount([offset], [stop])
+    return available
 
 
 def discard_unwanted(
@@ -65,16 +100,40 @@ def discard_unwanted(
     for position in duplicates:
         masks[position] = everyone
     *unwanted, unmatched = _unwanted_edges(masks, base, len(subscriptions))
-    whole = [base, base + len(masks)]
     available: list[Available] = []
     for subscription, edges in zip(subscriptions, unwanted, strict=True):
-        if edges:
-            _discard(partition, subscription, edges)
-        if edges != whole:
+        messages = sum(edges[1::2]) - sum(edges[::2])
+        if messages:
+            _discard(partition, subscription, edges, messages)
+        if messages < len(masks):
             available += subscription.available
     if unmatched:
         partition.filters.unmatched += partition.backlog.uncount(unmatched[::2], unmatched[1::2])
     return tuple(available)
+
+
+def enqueue_wanted(partition: Partition, subscription: Subscription, start: int, stop: int) -> None:
+    """Enqueue the messages of the newest batch that a filtered subscription has not finished."""
+    if subscription.finished.first_missing(start) >= stop:
+        return
+    wanted = subscription.finished.gaps(start, stop)
+    has_delays = partition.timers.scheduled.waiting.overlaps(start, stop)
+    if type(subscription.ready_queue) is FifoQueue and not has_delays:
+        subscription.ready_queue.publish_ranges(wanted)
+        return
+    for part in wanted:
+        partition.enqueue(subscription, *part)
+
+
+def tidy(partition: Partition, base: int) -> None:
+    """Drop the state that is needless after the batch at offset `base` was filtered."""
+    if partition.backlog.messages < partition.next_offset - base:
+        # No ack follows a message that nobody wants, so nothing else would free it.
+        partition.trim()
+    period = KEPT_RANGES // _CHECKS_PER_KEPT_RANGES or 1
+    if base // period != partition.next_offset // period:
+        for subscription in partition.subscriptions.values():
+            subscription.forget_filtered(keep=KEPT_RANGES + subscription.unfinished)
 
 
 def _unwanted_edges(masks: Sequence[int], base: int, subscriptions: int) -> list[list[int]]:
@@ -96,10 +155,10 @@ def _unwanted_edges(masks: Sequence[int], base: int, subscriptions: int) -> list
     return edges
 
 
-def _discard(partition: Partition, subscription: Subscription, edges: list[int]) -> None:
-    starts, stops = edges[::2], edges[1::2]
-    subscription.note_all_discarded(starts, stops, FILTERED)
-    subscription.finished.add_all(starts, stops)
+def _discard(
+    partition: Partition, subscription: Subscription, edges: list[int], messages: int
+) -> None:
+    subscription.finish_filtered(edges, messages)
     if partition.journal is not None:
-        for start, stop in zip(starts, stops, strict=True):
+        for start, stop in zip(edges[::2], edges[1::2], strict=True):
             partition.record("discarded", subscription, start, stop, FILTERED)

@@ -1,5 +1,7 @@
 """Checks and applies a publish, using the batch's header and columns but never its bodies.
 
+Only a partition with filters also reads the messages' headers.
+
 A batch with an option that its queue does not support (priorities, dedup ids) is rejected, never stored without it.
 """
 
@@ -28,7 +30,7 @@ from raftq.queue.config import REJECT, QueueConfig
 from raftq.queue.consuming import eviction, fairness
 from raftq.queue.consuming.predictions import Arrivals
 from raftq.queue.effects import Effect, Result
-from raftq.queue.producing import delivery_options, header_options, overflow
+from raftq.queue.producing import delivery_options, filtering, header_options, overflow
 from raftq.queue.replies import Published
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
@@ -120,9 +122,12 @@ def publish(state: State, meta: Meta, stamp_header: bytes, body: Buffer) -> Resu
     effects: tuple[Effect, ...] = partition.available
     repeated: tuple[tuple[int, int], ...] = ()
     is_filtered = partition.filters.matcher is not None
-    if partition.is_plain and not is_filtered and not delivery_options.has_options(header):
+    is_plain = partition.is_plain and not delivery_options.has_options(header)
+    if is_plain and not is_filtered:
         for subscription in partition.subscriptions.values():
             subscription.ready_queue.publish(base_offset, base_offset + count)
+    elif is_plain and count == 1:
+        effects = filtering.enqueue_single(partition, header, body, base_offset)
     else:
         repeated, effects = delivery_options.apply_options(
             state, partition, header, body, base_offset, now
@@ -133,7 +138,7 @@ def publish(state: State, meta: Meta, stamp_header: bytes, body: Buffer) -> Resu
     if config.overflow != REJECT and eviction.is_over(partition):
         effects = (*effects, *overflow.make_room(state, partition, now, excess))
     if is_filtered:
-        partition.trim()
+        filtering.tidy(partition, base_offset)
     return Applied(Published(base_offset, count, False, repeated), effects)
 
 

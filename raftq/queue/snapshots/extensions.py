@@ -146,7 +146,6 @@ TRANSIT: Final = {
 SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
     "filter": attribute("filter", default=""),
     "filtered_from": attribute("filtered_from"),
-    "filtered_forgotten": attribute("filtered_forgotten"),
     "folded": _ranges("folded"),
     "sweep_at": attribute("sweep_at"),
     "throttle": SnapshotField(

@@ -18,6 +18,8 @@ from raftq.queue.structures.ranges import RangeSet
 
 _FEW_SUBSCRIPTIONS: Final = 4
 """Visiting up to this many subscriptions costs less than keeping `Laggards`."""
+_OFFSETS_PER_RANGE: Final = 512
+"""Ranges that lie further apart than this, on average, are cheaper to look up one by one."""
 
 
 class Backlog:
@@ -109,12 +111,34 @@ class Backlog:
     def finish_all(self, subscription: Subscription, starts: list[int], stops: list[int]) -> int:
         """`finish` for many disjoint ranges, in any order; returns the number of their messages."""
         starts, stops = sorted(starts), sorted(stops)
+        is_dense = starts and stops[-1] - starts[0] < _OFFSETS_PER_RANGE * len(starts)
+        if subscription.filter and is_dense:
+            subscription.finished.add_all(starts, stops)
+            self._uncount_finished(subscription, starts, stops)
+            return sum(stops) - sum(starts)
         if len(self._subscriptions) > 1:
             for start, stop in zip(starts, stops, strict=True):
                 self.finish(subscription, start, stop)
             return sum(stops) - sum(starts)
         subscription.finished.add_all(starts, stops)
         return self.uncount(starts, stops)
+
+    def _uncount_finished(
+        self, subscription: Subscription, starts: list[int], stops: list[int]
+    ) -> None:
+        """Uncount the parts of these ranges that the other subscriptions have finished too.
+
+        With filters, most others never wanted any of them, which one pass over each shows.
+        """
+        for other in self._subscriptions.values():
+            if other is subscription or other.finished.covers_all(starts, stops):
+                continue
+            parts = other.finished_among(list(zip(starts, stops, strict=True)))
+            if not parts:
+                return
+            starts = [start for start, _ in parts]
+            stops = [stop for _, stop in parts]
+        self.uncount(starts, stops)
 
     def uncount(self, starts: list[int], stops: list[int]) -> int:
         """Uncount ascending ranges that every subscription has just finished; return their messages."""

@@ -1,44 +1,118 @@
-"""Matches the encoded headers of a batch's messages against a partition's filters."""
+"""Matches the encoded headers of a batch's messages against a partition's filters.
 
+Decoding costs far more than matching, and most messages differ only in headers that no filter reads, such as
+an id. So a result is cached under the *significant bits* of the encoded headers, which leave those values out.
+
+Rules:
+1. The cache never changes a result. Replicas that restarted at different times would otherwise diverge.
+2. A large batch starts with an empty cache. Otherwise a leader with a warm one could admit a batch that
+   stalls its followers.
+"""
+
+import sys
 from collections.abc import Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
+from typing import Final, NamedTuple
 
-from raftq.batch import Headers, decode_headers
+from raftq.batch import Headers, decode_headers, significant_bits
 from raftq.errors import ProtocolError
 from raftq.filters import Matcher
 
+_CACHED_RESULTS: Final = 1_024
+_CACHED_BYTES: Final = 512
+"""Longer headers are cached only within their batch."""
+_SMALL_BATCH: Final = 32
+_LAYOUTS_PER_LENGTH: Final = 4
+_DECODING_STEPS: Final = 3
+"""For each header, and once more for each message."""
+_BYTES_PER_STEP: Final = 256
+
+_compile: Final = lru_cache(maxsize=4)(Matcher)
+"""The partitions of a queue share one matcher, which can take megabytes."""
+
+
+class Matches(NamedTuple):
+    """The result for one batch."""
+
+    masks: list[int]
+    """For each message, the subscriptions that want it. Undecodable headers count as none."""
+    steps: int
+    """The work that it took. A step is about a microsecond."""
+    error: ProtocolError | None
+    """Why some headers could not be decoded."""
+
+
+class _Cache:
+    """Masks by the length of the headers, by which of their bits are significant, and by those bits."""
+
+    __slots__ = ("layouts", "room")
+
+    def __init__(self) -> None:
+        self.layouts: dict[int, dict[int, dict[int, int]]] = {}
+        self.room = _CACHED_RESULTS
+
+    def get(self, encoded: bytes) -> int | None:
+        layouts = self.layouts.get(len(encoded))
+        if layouts is not None:
+            bits = int.from_bytes(encoded)
+            for significant, masks in layouts.items():
+                mask = masks.get(bits & significant)
+                if mask is not None:
+                    return mask
+        return None
+
+    def put(self, encoded: bytes, significant: int, mask: int) -> None:
+        self.room -= 1
+        layouts = self.layouts.setdefault(len(encoded), {})
+        if significant in layouts or len(layouts) < _LAYOUTS_PER_LENGTH:
+            layouts.setdefault(significant, {})[int.from_bytes(encoded) & significant] = mask
+
 
 class BatchMatcher:
-    """The filters of one partition's subscriptions, in their order."""
+    """The filters of one partition's subscriptions. Bit i of a mask stands for subscription i."""
 
     def __init__(self, texts: Sequence[str]) -> None:
-        self._texts = texts
-        self.everyone = (1 << len(texts)) - 1
+        self._texts = tuple(texts)
+        self._cache = _Cache()
 
     @cached_property
     def _matcher(self) -> Matcher:
-        return Matcher(self._texts)
+        """It is compiled on first use, because a restore adds the subscriptions one by one."""
+        return _compile(self._texts)
 
     def match(self, headers: Headers) -> int:
         """The mask of the subscriptions that want a message with these headers."""
         return self._matcher.match(headers)
 
-    def masks(self, encoded: Sequence[bytes]) -> list[int]:
-        """The mask of each message. Undecodable headers count as none."""
-        found = {}
-        for each in dict.fromkeys(encoded):
-            try:
-                found[each] = self.match(decode_headers(each))
-            except ProtocolError:
-                found[each] = self.match({})
-        return [found[each] for each in encoded]
+    def match_all(self, encoded: Sequence[bytes], most: int = sys.maxsize) -> Matches:
+        """Match each message's encoded headers. After more than `most` steps it gives up, without masks."""
+        if len(encoded) == 1 and (mask := self._cache.get(encoded[0])) is not None:
+            return Matches([mask], 1, None)
+        cache, matcher = self._cache_for(encoded), self._matcher
+        masks = dict.fromkeys(encoded, 0)
+        steps = len(masks) + sum(map(len, masks)) // _BYTES_PER_STEP
+        error = None
+        for each in masks:
+            mask = cache.get(each)
+            if mask is None:
+                try:
+                    headers = decode_headers(each)
+                except ProtocolError as refusal:
+                    headers, error = {}, refusal
+                mask, pattern_steps = matcher.match_counting(headers, most - steps)
+                decoding_steps = _DECODING_STEPS * (len(headers) + 1)
+                steps += pattern_steps + decoding_steps
+                if steps > most:
+                    return Matches([], steps, error)
+                if headers and cache.room:
+                    cache.put(each, significant_bits(each, matcher.reads), mask)
+                    steps += decoding_steps
+            masks[each] = mask
+        return Matches(list(map(masks.__getitem__, encoded)), steps, error)
 
-    def work(self, encoded: Sequence[bytes], most: int) -> int:
-        """The steps that `masks` takes, or some number above `most`. Raises: ProtocolError."""
-        steps = len(encoded)
-        for each in dict.fromkeys(encoded):
-            if steps > most:
-                break
-            headers = decode_headers(each)
-            steps += len(headers) + self._matcher.match_counting(headers)[1]
-        return steps
+    def _cache_for(self, encoded: Sequence[bytes]) -> _Cache:
+        if len(encoded) > _SMALL_BATCH or max(map(len, encoded)) > _CACHED_BYTES:
+            return _Cache()
+        if not self._cache.room:
+            self._cache = _Cache()
+        return self._cache

@@ -92,8 +92,10 @@ def _finished_by(
     """
     parts = [(start, stop)]
     for _ in range(len(subscriptions)):
-        parts = subscriptions[0].finished_among(parts)
-        if not parts:
-            break
+        subscription = subscriptions[0]
+        if not subscription.filter or subscription.finished.first_missing(start) < stop:
+            parts = subscription.finished_among(parts)
+            if not parts:
+                break
         subscriptions.rotate(-1)
     return parts

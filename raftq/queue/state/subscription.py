@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from raftq.endings import FILTERED
 from raftq.ids import QueueId
 from raftq.queue.delivery_limits import DeliveryLimits
 from raftq.queue.effects import Available
@@ -28,6 +29,12 @@ from raftq.queue.structures.spans import START, Span
 from raftq.queue_options import SubscriptionSpec
 
 SETTLED: Final = "settled"
+SETTLED_OR_FILTERED: Final = "settled_or_filtered"
+"""In a subscription with a filter, truncation counts these two outcomes as one.
+
+A publish may forget filtered ranges while a truncation is in flight. Separate counts would then no longer
+match, and a busy log would never be truncated.
+"""
 _OFFSETS_PER_SPAN: Final = 4
 """Withdrawing this many messages of mixed priorities, keys or times costs as much as one failed span."""
 
@@ -45,7 +52,6 @@ class Subscription:
         "discarded_ranges",
         "expires_us",
         "filter",
-        "filtered_forgotten",
         "filtered_from",
         "finished",
         "folded",
@@ -77,8 +83,6 @@ class Subscription:
         """The canonical text of its filter; "" is none."""
         self.filtered_from = 0
         """Below this offset, filtered messages can no longer be told from settled ones."""
-        self.filtered_forgotten = 0
-        """The number of filtered messages below it that `released` does not count yet."""
         self.used = 0
         """The log time of the last delivery or renewal, or of its creation."""
         self.check_at = 0
@@ -242,6 +246,27 @@ class Subscription:
         self.discarded[reason] = self.discarded.get(reason, 0) + sum(stops) - sum(starts)
         self.discarded_ranges.setdefault(reason, RangeSet()).add_all(starts, stops)
 
+    def finish_filtered(self, edges: list[int], messages: int) -> None:
+        """Discard the newest messages as filtered. `edges` has their starts and stops in turn."""
+        filtered = self.discarded_ranges.get(FILTERED)
+        if filtered is None:
+            filtered = self.discarded_ranges[FILTERED] = RangeSet()
+        filtered.append(edges, messages)
+        self.finished.append(edges, messages)
+        self.discarded[FILTERED] = self.discarded.get(FILTERED, 0) + messages
+
+    def forget_filtered(self, *, keep: int) -> None:
+        """Drop all but the newest `keep` ranges of filtered messages."""
+        filtered = self.discarded_ranges.get(FILTERED)
+        if filtered is not None and (excess := len(filtered) - keep) > 0:
+            _, self.filtered_from = next(islice(filtered, excess - 1, None))
+            filtered.forget_below(self.filtered_from)
+
+    @property
+    def _implied_outcome(self) -> str:
+        """What truncation calls the finished messages that it does not count under a reason."""
+        return SETTLED_OR_FILTERED if self.filter else SETTLED
+
     def forget_discarded(self, start: int, stop: int, reason: str) -> None:
         """Undo `note_discarded` for messages that are not yet truncated."""
         self.discarded[reason] -= stop - start
@@ -252,11 +277,14 @@ class Subscription:
     def outcomes(self, start: int, stop: int) -> list[tuple[str, int]]:
         """Count the messages in [start, stop) by outcome. All are finished, and all below `start` are truncated."""
         counts = [
-            (reason, gone.count_below(stop)) for reason, gone in self.discarded_ranges.items()
+            (reason, gone.count_below(stop))
+            for reason, gone in self.discarded_ranges.items()
+            if reason != FILTERED
         ]
         discarded = sum(count for _, count in counts)
         settled = stop - max(start, self.start) - discarded - self.folded.count_below(stop)
-        return [(name, count) for name, count in ((SETTLED, settled), *counts) if count > 0]
+        counts.insert(0, (self._implied_outcome, settled))
+        return [(name, count) for name, count in counts if count > 0]
 
     def note_truncated(self, start: int, stop: int) -> None:
         """Keep only the totals of the outcomes in [start, stop), which is being truncated."""
@@ -273,11 +301,12 @@ class Subscription:
             settled = high - low
             for reason, gone in self.discarded_ranges.items():
                 for first, end in gone.take(low, high):
-                    self._count_truncated(reason, end - first)
-                    settled -= end - first
+                    if reason != FILTERED:
+                        self._count_truncated(reason, end - first)
+                        settled -= end - first
                     records += 1
             if settled:
-                self._count_truncated(SETTLED, settled)
+                self._count_truncated(self._implied_outcome, settled)
             self.folded = self.folded or RangeSet()
             self.folded.add(low, high)
         self._drop_empty_ranges()

@@ -12,7 +12,7 @@ Rules:
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, repeat
 from operator import itemgetter
 from typing import Final
 
@@ -141,6 +141,20 @@ class RangeSet:
         if len(edges) > 2 * _BLOCK_EDGES:
             self._split(block)
 
+    def append(self, edges: list[int], members: int) -> None:
+        """Add ranges above all members, given as starts and stops in turn. They do not touch each other."""
+        last = self._blocks[-1] if self._unshared is None else self._to_change(-1)
+        self._members += members
+        if last and last[-1] == edges[0]:
+            last[-1] = edges[1]
+            if len(edges) == 2:
+                return
+            edges = edges[2:]
+        assert not last or last[-1] < edges[0], "a range is appended below a member"
+        last.fromlist(edges)
+        if len(last) > 2 * _BLOCK_EDGES:
+            self._split(len(self._blocks) - 1)
+
     def include(self, start: int, stop: int) -> None:
         """Add a range that may contain members."""
         for part in list(self.missing(start, stop)):
@@ -259,6 +273,25 @@ class RangeSet:
         """A copy of the starts and stops, in turn, of at least the ranges that overlap [start, stop)."""
         first, last = bisect_right(self._firsts, start), bisect_right(self._firsts, stop)
         return array("Q", b"".join(self._blocks[first : last + 1]))
+
+    def gaps(self, start: int, stop: int) -> list[tuple[int, int]]:
+        """`missing` for a non-empty range, without a Python step for each part."""
+        around = self.edges_around(start, stop)
+        first, last = bisect_right(around, start), bisect_left(around, stop)
+        edges = around[first:last].tolist()
+        if first % 2 == 0:
+            edges.insert(0, start)
+        if last % 2 == 0:
+            edges.append(stop)
+        return list(zip(edges[::2], edges[1::2], strict=True))
+
+    def covers_all(self, starts: list[int], stops: list[int]) -> bool:
+        """Whether these ascending ranges consist of members. It copies the blocks that they span."""
+        if self.first_missing(starts[0]) >= stops[-1]:
+            return True
+        edges = self.edges_around(starts[0], stops[-1]).tolist()
+        places = map(bisect_right, repeat(edges), starts)
+        return all(at & 1 and stop <= edges[at] for at, stop in zip(places, stops, strict=True))
 
     def equal_until(self, other: "RangeSet", start: int) -> int:
         """Return a number up to which both sets have the same members from `start` on.
