@@ -16,6 +16,7 @@ from raftq.client.administration.queues import Administration
 from raftq.client.administration.users import UserAdministration
 from raftq.client.api import Messages
 from raftq.client.consuming.consumer import Consumer
+from raftq.client.consuming.expected_filter import ExpectedFilter
 from raftq.client.consuming.leases import Leasing
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH_BYTES
 from raftq.client.consuming.reader import DEFAULT_PARTITION, Reader
@@ -493,6 +494,7 @@ class BaseClient(
             receiver, info = await self._receiver(queue, subscription, settler, refresh=True)
             if filter_text:
                 await self.subscribe(queue, subscription, filter=decode_filter(filter_text))
+                receiver.expected_filter = ExpectedFilter(filter_text)
             return receiver, info
 
         consumer = Consumer(

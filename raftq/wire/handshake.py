@@ -73,6 +73,9 @@ CANCELS: Final = "cancels"
 ROUTES: Final = "routes"
 """The feature of clients that take the `stream` field of a PONG as the checksum of the node's routes."""
 
+FILTERS: Final = "filters"
+"""The feature of clients that never copy a subscription without its filter."""
+
 LOGIN: Final = "scram-sha-256"
 """The feature of clients that have credentials."""
 

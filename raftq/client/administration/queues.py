@@ -568,6 +568,8 @@ class Administration:
             if older_nodes.lacks_field(error, "filter"):
                 raise older_nodes.too_old(levels.FILTERS.requirement) from None
             raise
+        if filter is not None:
+            self._router.refresh_soon(name)  # Producers send smaller batches to such a queue.
 
     async def unsubscribe(self, name: str, subscription: str) -> None:
         """Delete a subscription with its unsettled messages. Other subscriptions keep theirs.

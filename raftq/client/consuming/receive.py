@@ -30,6 +30,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, Generic
 
+from raftq.client.consuming.expected_filter import ExpectedFilter
 from raftq.client.consuming.flow import Demand, Flow, Home
 from raftq.client.consuming.foreign import existing_subscriptions, take_markers
 from raftq.client.consuming.group_turns import GroupTurns
@@ -115,6 +116,7 @@ class Receiver(Generic[AnyMessage]):
         self._is_fair = is_fair(info)
         self._skipped_until: dict[GroupId, int] = {}
         """Unavailable groups, and until when each is skipped."""
+        self.expected_filter: ExpectedFilter | None = None
         self._is_pinned = False
         self._relayed: tuple[Partition, ...] = ()
         """Partitions that have left the pinned group. Requests name them and no placement, so it relays."""
@@ -552,6 +554,9 @@ class Receiver(Generic[AnyMessage]):
             raise
         for reason, items in unread.items():
             requeue(self._sessions, {target: items}, reason)
+        if self.expected_filter and (refusal := self.expected_filter.refusal(found)):
+            requeue(self._sessions, runs_of(found))
+            raise refusal
         if found and self._is_fair:
             self.turns.served(group)
         return found

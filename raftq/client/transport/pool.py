@@ -39,6 +39,7 @@ from raftq.ids import ClusterId
 from raftq.wire.handshake import (
     ALERTS,
     CANCELS,
+    FILTERS,
     FORWARDED_REPLIES,
     GROWTH,
     PLACEMENT,
@@ -105,6 +106,7 @@ class ConnectionPool(ABC):
                 GROWTH,
                 ALERTS,
                 PLACEMENT,
+                FILTERS,
                 PROGRESS,
                 ROUTES,
                 SKIPPED,

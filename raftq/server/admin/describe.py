@@ -10,6 +10,7 @@ from raftq.server.admin.moved_erasure import add_groups_of_moves
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.queues import stored_config
 from raftq.server.admin.subscription_status import joined_by_name
+from raftq.server.compat import old_federations
 from raftq.server.deleted_data import add_pending_erasure
 from raftq.server.metadata_view import is_arriving
 from raftq.server.routing.dispatcher import serves
@@ -57,6 +58,8 @@ class DescribeOperation:
         for reply in replies:
             if "filters" in reply:
                 described.setdefault("filters", {}).update(reply["filters"])
+        if "filters" in described and not call.request.knows_filters:
+            old_federations.check_description(fields)
         if lag := view.standby_fields(queue, call.context.environment.clock.wall()):
             described["standby_lag_us"] = lag["standby_lag_us"]
         if backup := view.restoring_from(queue):

@@ -48,6 +48,7 @@ class Request:
         "is_internal",
         "is_long_poll",
         "kind",
+        "knows_filters",
         "knows_singles",
         "name_queues",
         "on_cancel",
@@ -67,6 +68,8 @@ class Request:
         self.kind = kind
         self.body = body
         self.hops = hops
+        self.knows_filters = True
+        """False if it comes straight from a client that is older than subscription filters."""
         self.knows_singles = True
         """False if it comes straight from a client that is older than split batches."""
         self.group: GroupId | None = None
