@@ -109,6 +109,8 @@ async def restore(
     saved_users = await offload(read, repository, manifest, passphrase)
     filtered = await verify_queues(repository, manifest, [each.saved for each in targets], progress)
     await _check_filters(client, filtered)
+    if is_whole and with_users:
+        await users.check_grants(cluster, saved_users)
     await run.create(targets)
     if with_users and catalog["is_secured"]:
         created = {each.saved.name: each.name for each in targets}

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from support.backup_world import new_repository
 from support.promotion_world import sync_without_commit
+from support.secured_world import SecuredWorld
 from support.server_moves import call, groups_of, move
 from support.standby_world import Site, Sites, following, sync
 
@@ -185,6 +186,30 @@ def test_a_restore_below_level_7_is_refused_before_it_creates_a_queue(with_old_w
         assert await drain(west, "other", "default") == ["saved"]
 
     with_old_west.run(scenario)
+
+
+def test_a_grant_on_a_subscription_is_restored_or_refused_before_any_change():
+    repository = new_repository()
+
+    async def save(client):
+        await client.create_queue("orders")
+        await client.create_user("billing")
+        await client.grant("billing", ["receive"], "orders~billing")
+        await create(client, repository)
+
+    async def check_refused(client):
+        with pytest.raises(UnsupportedVersion, match=r"user 'billing' .* level 7"):
+            await restore(client, repository, repository.manifest())
+        assert not await client.list_queues()
+
+    async def check_restored(client):
+        await restore(client, repository, repository.manifest())
+        grants = {each.name: each.grants for each in await client.list_users()}
+        assert list(grants["billing"]) == [("receive", "orders~billing")]
+
+    for step, level in (save, 7), (check_refused, 6), (check_restored, 7):
+        with SecuredWorld("n1", max_feature_level=level) as world:
+            world.call(step)
 
 
 @pytest.mark.parametrize("named", [{}, {"level": 6}])

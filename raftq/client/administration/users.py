@@ -17,7 +17,7 @@ from raftq.env.offload import offload
 from raftq.errors import InvalidArgument
 from raftq.parsing import Duration, Size, parse_choice, parse_duration, parse_size
 from raftq.security import scram
-from raftq.security.permissions import PERMISSIONS, Grant, User
+from raftq.security.permissions import PERMISSIONS, Grant, User, make_grants, names_subscription
 from raftq.wire import operations as ops
 
 _Row = TypeVar("_Row")
@@ -131,8 +131,18 @@ class UserAdministration:
             queues: A queue name in which * matches any characters; all queues by default.
                 "orders~billing" gives "receive" or "manage" on one subscription. The first such
                 grant raises the metadata log to feature level 7, which older tools cannot read.
+
+        Raises:
+            UnsupportedVersion: It names a subscription, and the cluster is below feature level 7.
         """
-        await self._operation(ops.GRANT(user=user, permissions=_joined(permissions), queues=queues))
+        request = ops.GRANT(user=user, permissions=_joined(permissions), queues=queues)
+        try:
+            await self._operation(request)
+        except InvalidArgument as error:
+            if not (older_nodes.refuses_pattern(error) and names_subscription(queues)):
+                raise
+            make_grants(request["permissions"].split(","), queues)  # It may be malformed as well.
+            raise older_nodes.too_old(levels.SUBSCRIPTION_GRANTS.requirement) from error
 
     async def revoke(
         self,

@@ -23,6 +23,10 @@ def lacks_conditions(error: RaftqError) -> bool:
     return isinstance(error, ProtocolError) and "batches of a COMMIT do not add up" in str(error)
 
 
+def refuses_pattern(error: RaftqError) -> bool:
+    return isinstance(error, InvalidArgument) and "is not a queue pattern" in str(error)
+
+
 def lacked_option(error: RaftqError) -> str | None:
     """The name of the queue option that the node does not know."""
     found = re.match(r"a queue has no option '(\w+)'", str(error))

@@ -26,8 +26,8 @@ from raftq.host.history import History
 from raftq.host.snapshots.keeper import KeptSplit
 from raftq.ids import Micros
 from raftq.limits import FEATURE_LEVEL
+from raftq.queue.machine import QueueMachine
 from raftq.server.context import machine_of
-from raftq.server.controller.feature_level import applied_level
 from raftq.server.log_leases import LogLease
 from raftq.server.routing.calls import Calls
 from raftq.storage.kept.files import DamagedBatches
@@ -64,7 +64,8 @@ async def split_before_listing(group: Group, lease: LogLease | None, calls: Call
 async def _begin(group: Group, calls: Calls) -> KeptSplit:
     """Apply rule 1, and ask for the split. Raises: Busy."""
     request = ops.LOG_EXTENT(group=group.group)
-    if levels.FILTERS.at(applied_level(group)):  # Below that, the leader may not know the field.
+    # Below this level, the leader may not know the field.
+    if isinstance(group.machine, QueueMachine) and levels.FILTERS.at(group.machine.level):
         request["level"] = FEATURE_LEVEL
     try:
         extent = await calls.call(request)

@@ -358,7 +358,7 @@ GetCopies = TypedDict(
 
 class Surveyed(TypedDict):
     copies: list[CopyRow]
-    subscriptions: list[Annotated[tuple[QueueId, str, int], "queue, name, expires_after"]]
+    subscriptions: list[Annotated[tuple[Any, ...], "queue, name, expires_after, filter if any"]]
 
 
 SURVEY_REPLICAS = Operation("survey_replicas", GetCopies, Surveyed, "node")
