@@ -64,6 +64,7 @@ def test_a_policy_matches_exact_strings(site, name, suffix):
     )
     assert bodies(receive(sqs, billing)) == ["paid", "order.*"]
     assert "FilterPolicy" not in attributes_of(sqs, queue)
+    assert "Tags" not in sqs.list_queue_tags(QueueUrl=queue)
 
 
 def test_a_policy_never_changes(sqs, name):
@@ -112,9 +113,22 @@ def test_commands_create_check_and_show_a_filter(site, name):
     assert command(site, "receive", *billing, "--filter", json.dumps(PAID)) == "for billing\n"
     described = command(site, "queue", "describe", name)
     assert "order.*.paid" in described
+    assert "raftq:filters" not in described
     assert "1 message matched no subscription" in described
     found = json.loads(command(site, "queue", "describe", *billing, "--json"))
     assert (found["filter"], found["unmatched"], found["depth"]) == (PAID, 1, 0)
+
+
+def test_the_definition_of_a_filtered_queue_can_be_applied_again(site, name):
+    site.client.create_queue(name)
+    site.client.subscribe(name, "billing", filter=PAID)
+    command(site, "queue", "create", name)
+    options = site.client.describe_queue(name).options
+    site.client.create_queue(name, **options)
+    site.client.create_queue(f"{name}-copy", **options)
+    visitor, path = Visitor(site.endpoint), f"/ui/queues/{name}/edit"
+    visitor.do(path, **visitor.form(path))
+    assert site.client.describe_queue(name).filters == {"billing": PAID}
 
 
 def test_why_names_the_filter_and_counts_only_wanted_messages(site, name):

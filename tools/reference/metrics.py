@@ -39,6 +39,10 @@ async def _of_node() -> str:
             await client.send_many("jobs", [b"acknowledged", b"purged"])
             await client.ack(await client.receive("jobs", max_messages=1, wait=10))
             await client.purge_queue("jobs")
+            await client.create_queue("orders")
+            await client.subscribe("orders", "billing", filter={"type": "paid"})
+            await client.unsubscribe("orders", "default")
+            await client.send("orders", b"unmatched")
             with suppress(QueueNotFound):
                 await client.purge_queue("missing")
             await client.reader("jobs", cursor="report").commit()

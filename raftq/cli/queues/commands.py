@@ -43,7 +43,7 @@ from raftq.errors import QueueExists, QueueNotEmpty
 from raftq.limits import MAX_INDEXED_KEYS
 from raftq.parsing import exact_duration, exact_size
 from raftq.plurals import counted
-from raftq.queue_options import DEFAULTS
+from raftq.queue_options import DEFAULTS, FILTERS_KEY
 from raftq.wire import operations as ops
 
 app = App(help="Create, inspect, update, pause, move, promote and delete queues.")
@@ -209,7 +209,8 @@ def describe(
         until = "" if stored.until is None else f" until {iso(stored.until)}"
         print_text(f"  deleted data is still stored{until}: {stored.text}")
     for option, value in sorted(found.config.items()):
-        print_text(f"  {_setting(option, value)}")
+        if option != FILTERS_KEY:  # The cluster's own record, which says nothing to people.
+            print_text(f"  {_setting(option, value)}")
     print_table(
         ("partition", "group", "leader", "truncated below", "first offset", "next offset"),
         [

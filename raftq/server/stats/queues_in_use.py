@@ -44,7 +44,7 @@ def _has_figures(partitions: Iterable[Partition]) -> bool:
     for partition in partitions:
         if partition.backlog.message_bytes or partition.arrival or partition.config.paused:
             return True
-        if partition.unmatched:
+        if partition.filters is not None and partition.filters.unmatched:
             return True
         if partition.config.is_log and partition.line.earliest < partition.next_offset:
             return True
