@@ -9,6 +9,7 @@ from raftq.batch.returned import FOREIGN, MARKER, marker_for
 from raftq.calls.format import Call, encode
 from raftq.calls.mending import Mending
 from raftq.calls.scan import Selection
+from raftq.client.consuming.receive import Receiver
 from raftq.client.returning import copies_of
 
 TIME_US = 1_800_000_000_123_457
@@ -219,5 +220,39 @@ def test_only_a_copy_for_one_of_several_subscriptions_of_its_origin_is_marked():
         await client.subscribe("q", "billing")
         await client.unsubscribe("q", "mail")
         assert await names("q") == []
+
+    run(scenario)
+
+
+def test_the_user_of_one_filtered_subscription_passes_over_letters():
+    async def scenario(gateway):
+        client, user = await topic(gateway), gateway.clients["sender"]
+        await client.subscribe("q", "billing", filter={"kind": "paid"})
+        await client.grant("sender", ["receive"], queues="q~billing")
+        await client.revoke("sender", ["send"], queues="*")
+        await asyncio.sleep(1)
+        for receive in (user.receive, user.lease):
+            for name in ("mail", "billing"):
+                headers = {"kind": "paid", MARKER: marker_for(name, queue="q", time_us=TIME_US)}
+                await client.send("q", b"", headers=headers, timestamp=TIME_US / 1e6)
+            assert len(await receive("q", subscription="billing", max_messages=10)) == 1
+        assert await left(client, "billing") == 2
+
+    run(scenario)
+
+
+def test_a_failed_ack_of_a_letter_does_not_withhold_the_rest(monkeypatch):
+    async def hang(*_):
+        await asyncio.Event().wait()
+
+    async def scenario(gateway):
+        client = await topic(gateway, visibility_timeout=8)
+        await send(client, "mail", None)
+        with monkeypatch.context() as patch:
+            patch.setattr(Receiver, "_ack_foreign", hang)
+            [message] = await take(client)
+        assert (message.body, message.delivery_count) == (b"1", 1)
+        assert not await client.receive("q", wait=20)
+        assert await left(client) == 0
 
     run(scenario)

@@ -1,5 +1,6 @@
 """Names like `orders~billing`, through boto3."""
 
+import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from uuid import uuid4
@@ -161,3 +162,22 @@ def test_a_subscription_needs_a_queue_and_has_its_attributes(site, sqs, name):
 def test_a_url_without_a_path_names_no_queue(site, sqs, ending):
     with refused(MISSING):
         sqs.send_message(QueueUrl=site.endpoint + ending, MessageBody="x")
+
+
+@pytest.mark.parametrize("suffix", ["", ".fifo"])
+def test_a_move_task_returns_each_letter_to_its_own_subscription(sqs, name, suffix):
+    dead = create(sqs, f"{name}-dead{suffix}")
+    arn = attributes_of(sqs, dead)["QueueArn"]
+    policy = json.dumps({"deadLetterTargetArn": arn, "maxReceiveCount": 1})
+    queue = create(sqs, name + suffix, RedrivePolicy=policy)
+    failing = [create(sqs, f"{name}~{each}{suffix}") for each in ("mail", "shipping")]
+    fields = {"MessageGroupId": "g", "MessageDeduplicationId": "d"} if suffix else {}
+    send(sqs, queue, "x", **fields)
+    delete(sqs, queue, receive(sqs, queue))
+    for url in failing * 2:
+        sqs.receive_message(QueueUrl=url, VisibilityTimeout=0)
+    until(lambda: counts(sqs, dead) == [2, 0])
+    sqs.start_message_move_task(SourceArn=arn)
+    until(lambda: counts(sqs, dead) == [0, 0])
+    assert [bodies(receive(sqs, url)) for url in (queue, *failing)] == [[], ["x"], ["x"]]
+    assert counts(sqs, queue) == [0, 0]

@@ -21,7 +21,7 @@ Rules:
    never returned. The rest of its delivery is returned even if that fails, because requeuing it
    would raise its delivery count.
 8. A `take` that found only foreign letters asks again, for up to half its timeout. Otherwise a queue
-   would look empty while messages wait behind them.
+   would look empty while messages wait behind them. A consumer leaves that to its flow.
 """
 
 import asyncio
@@ -431,7 +431,8 @@ class Receiver(Generic[AnyMessage]):
                 max_bytes -= sum(len(message.body) for message in some) if len(order) > 1 else 0
             if not found and (has_moved or self._info is not info):
                 continue
-            if not found and self._passed_over > passed_before and deadline.left() > seconds / 2:
+            found_only_foreign = not found and self._passed_over > passed_before
+            if found_only_foreign and not prefetch and deadline.left() > seconds / 2:
                 continue
             if has_response or problem is None:
                 return found
