@@ -18,7 +18,7 @@ from raftq.errors import (
     UnsupportedVersion,
 )
 from raftq.limits import LOG_LEVEL
-from raftq.queue.producing import admit, filter_admission
+from raftq.queue.producing import admit, filter_admission, filtering
 from raftq.queue_options import FILTERS_KEY
 from raftq.server.subscriptions import copies, filter_label
 from raftq.wire import operations as ops
@@ -314,7 +314,7 @@ def test_the_failures_of_one_subscription_refuse_only_its_own_messages(world, mo
         await client.subscribe("q", "refunds", filter={"type": "refund"})
         await send_mixed(client)
         for message in await client.receive("q", subscription="billing", max_messages=99):
-            await message.reject("refused")
+            await message.nack(reject=True)
         with pytest.raises(QueueFull, match="'billing' has 20 dead letters"):
             await client.send("q", b"", headers=HEADERS[0])
         await client.send_many("q", [b"", b""], headers=HEADERS[1:3])
@@ -338,11 +338,34 @@ def test_too_much_matching_refuses_a_transaction_whole_and_delays_no_dead_letter
         await client.create_queue("source", dead_letter_queue="q")
         await client.send_many("source", KEYS, headers=HEADERS)
         for message in await client.receive("source", max_messages=99):
-            await message.reject("refused")
+            await message.nack(reject=True)
         await asyncio.sleep(120)
         assert await drain(client) == WANTED
 
     monkeypatch.setattr(filter_admission, "MAX_FILTER_STEPS", 100)
+    world.carry_out(scenario)
+
+
+def test_the_status_of_old_messages_of_a_log_comes_from_their_headers(world, monkeypatch):
+    async def scenario(client):
+        await create_topic(client, retain="log")
+        purged = await send_mixed(client)
+        await client.purge_queue("q", subscription="billing")
+        acked = await send_mixed(client)
+        for _ in range(3):
+            await drain(client)
+            await send_mixed(client)
+        [partition] = (p for m in machines(world) for q in m.queues() for p in m.partitions_of(q))
+        assert partition.subscriptions["billing"].filtered_from > 120
+        for receipts, outcome in (purged, "purged"), (acked, "acked"):
+            found = await client.message_status("q", list(receipts), subscription="billing")
+            assert [each.reason or each.state for each in found] == [
+                outcome,
+                "filtered",
+                "filtered",
+            ] * 20
+
+    monkeypatch.setattr(filtering, "KEPT_RANGES", 4)
     world.carry_out(scenario)
 
 

@@ -175,7 +175,7 @@ class QueueAdmission:
         """For each import, the offset after its last admitted batch."""
         self._budget = ApplyBudget()
         self._filter_steps = 0
-        """Of the publish or transaction that is being admitted."""
+        """Of the publish or transaction that is being admitted. Each takes about a microsecond."""
         self._state_budget = StateBudget(state)
         self._log_time = Micros(0)
         self._new_producers = 0
@@ -304,7 +304,7 @@ class QueueAdmission:
                 return verdict
             stamps.append(verdict.header)
         self._transactions.take(command, stamps, index)
-        micros = self._filter_steps // filter_admission.STEPS_PER_MICROSECOND
+        micros = self._filter_steps
         for (batch, body), stamp in zip(batches, stamps, strict=True):
             self._conditions.note(batch, body, stamp, index)
             micros += publish_micros(self._state, batch)
@@ -363,7 +363,7 @@ class QueueAdmission:
         verdict = self._admit_publish(batch, body, index, gap)
         if isinstance(verdict, Admitted):
             self._conditions.note(batch, body, verdict.header, index)
-            micros += self._filter_steps // filter_admission.STEPS_PER_MICROSECOND
+            micros += self._filter_steps
             if micros:
                 self._budget.charge(micros, index)
         return verdict
@@ -489,7 +489,7 @@ class QueueAdmission:
             self._filter_steps = 0
             if self._check_filtering(batch, body, partition) is not None:
                 return None
-            self._budget.charge(self._filter_steps // filter_admission.STEPS_PER_MICROSECOND, index)
+            self._budget.charge(self._filter_steps, index)
         if tail is None:
             tail = self._tails[key] = _Tail(partition.next_offset)
         size = batch.payload_bytes - columns_bytes(batch.flags, batch.count)

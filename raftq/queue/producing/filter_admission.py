@@ -17,9 +17,6 @@ from raftq.queue.state.subscription import Subscription
 
 MAX_FILTER_STEPS: Final = 400_000
 """Of one batch or transaction, which every replica applies without a pause."""
-STEPS_PER_MICROSECOND: Final = 2
-_STEPS_PER_SUBSCRIPTION: Final = 4
-"""Each subscription takes or discards a batch, however small that is."""
 
 
 class Wanted(NamedTuple):
@@ -36,8 +33,7 @@ def checked_steps(partition: Partition, batch: Header, body: Buffer, *, spent: i
     Raises: MessageTooLarge; ProtocolError if its headers cannot be read, since nobody would get it.
     """
     allowed = MAX_FILTER_STEPS - spent
-    steps = len(partition.subscriptions) * _STEPS_PER_SUBSCRIPTION
-    steps += filtering.work(partition, batch, body, allowed)
+    steps = filtering.work(partition, batch, body, allowed)
     if steps > allowed:
         raise MessageTooLarge(
             f"matching these messages against the filters of queue {batch.queue} would take too "

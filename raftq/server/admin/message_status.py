@@ -8,9 +8,10 @@ from raftq.batch import read_header, with_queue
 from raftq.errors import Corrupted, InvalidArgument, ReplicaDamaged
 from raftq.ids import Offset
 from raftq.limits import KIB, MAX_BATCH_MESSAGES
-from raftq.queue.administration.statuses import UNKNOWN, Status, finished_among, statuses
+from raftq.queue.administration.statuses import UNKNOWN, Status, finished_among
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
+from raftq.server.admin.forgotten_outcomes import full_statuses
 from raftq.server.handlers.awaited import AwaitedMessages, Place
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
@@ -29,7 +30,7 @@ async def _message_status(call: ServerCall, fields: ops.GetMessageStatus) -> ops
         raise InvalidArgument(f"all messages must be in partition {partition.number}")
     if fields.get("id") not in {None, partition.queue}:
         return {"statuses": [_row(UNKNOWN, 0)] * len(offsets)}
-    return {"statuses": _rows(call, partition, _subscription(partition, fields), offsets)}
+    return {"statuses": await _rows(call, partition, _subscription(partition, fields), offsets)}
 
 
 class AwaitOperation:
@@ -56,7 +57,7 @@ class AwaitOperation:
         partition = open_partition(call.machine, *call.partition)
         subscription = _subscription(partition, fields)
         finished = list(chain.from_iterable(finished_among(partition, subscription, offsets)))
-        rows = _rows(call, partition, subscription, finished)
+        rows = await _rows(call, partition, subscription, finished)
         return {"offsets": finished, "statuses": rows}
 
 
@@ -69,11 +70,12 @@ def _subscription(partition: Partition, fields: ops.OfSubscription) -> Subscript
     return subscription
 
 
-def _rows(
+async def _rows(
     call: ServerCall, partition: Partition, subscription: Subscription, offsets: list[int]
 ) -> list[ops.StatusRow]:
     lead = call.group.raft.lead_micros()
-    return [_row(each, lead) for each in statuses(partition, subscription, offsets)]
+    found = await full_statuses(call.group.log, partition, subscription, offsets)
+    return [_row(each, lead) for each in found]
 
 
 def _row(status: Status, lead: int) -> ops.StatusRow:

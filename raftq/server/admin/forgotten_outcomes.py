@@ -1,0 +1,68 @@
+"""Tells filtered messages from acknowledged ones once a subscription has forgotten its old filtered ranges.
+
+Every other outcome keeps its own record. So a finished message without one was acknowledged if its stored
+headers match the filter, and was filtered otherwise. If they cannot be read, its status stays unknown.
+"""
+
+import asyncio
+from contextlib import suppress
+
+from raftq.batch import Batch
+from raftq.endings import FILTERED
+from raftq.errors import RaftqError
+from raftq.filters import Matcher
+from raftq.ids import Offset
+from raftq.queue.administration.queries import DISCARDED
+from raftq.queue.administration.statuses import ACKED, UNKNOWN, Status, statuses
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+from raftq.storage.group_log import GroupLog
+
+
+async def full_statuses(
+    log: GroupLog, partition: Partition, subscription: Subscription, offsets: list[int]
+) -> list[Status]:
+    """Return one status for each offset, in the same order."""
+    found = statuses(partition, subscription, offsets)
+    if not subscription.filtered_from:
+        return found
+    by_offset = dict(zip(offsets, found, strict=True))
+    forgotten = [
+        offset
+        for offset in sorted(by_offset)
+        if by_offset[offset] == UNKNOWN and _is_forgotten(partition, subscription, offset)
+    ]
+    matcher = Matcher([subscription.filter])
+    for offset in forgotten:
+        if by_offset[offset] == UNKNOWN:
+            with suppress(RaftqError, OSError):
+                by_offset |= _outcomes_in_batch(log, partition, matcher, offset, forgotten)
+            await asyncio.sleep(0)  # Hundreds of large batches would otherwise stall the node.
+    return [by_offset[offset] for offset in offsets]
+
+
+def _is_forgotten(partition: Partition, subscription: Subscription, offset: int) -> bool:
+    """Return False where other outcomes have become totals too, so that a match would prove no ack."""
+    return (
+        subscription.start <= offset < subscription.filtered_from
+        and partition.line.skip_truncated(offset) == offset
+        and offset not in subscription.folded
+        and offset not in partition.line.removed
+        and not (partition.arrival and offset < partition.origins.since)
+    )
+
+
+def _outcomes_in_batch(
+    log: GroupLog, partition: Partition, matcher: Matcher, member: int, offsets: list[int]
+) -> dict[int, Status]:
+    """Read the batch that has the offset `member`, and match those of the `offsets` that it has."""
+    outcomes = {}
+    start = Offset(member)
+    for stored in log.batches(partition.queue, partition.number, start, Offset(start + 1), 1):
+        batch = Batch(stored.data)
+        for offset in offsets:
+            position = offset - stored.base_offset
+            if 0 <= position < stored.count:
+                [headers] = batch.headers(position, position + 1)
+                outcomes[offset] = ACKED if matcher.match(headers) else Status(DISCARDED, FILTERED)
+    return outcomes
