@@ -11,6 +11,28 @@ from raftq.limits import MAX_CURSORS
 
 
 @simulated
+async def test_filters_are_refused_before_anything_is_copied(world, client):
+    first, second = map(client._registry.member, "ab")
+    await client.create_queue("q", clusters=["a", "b"])
+    with pytest.raises(raftq.InvalidArgument, match="federated queue cannot"):
+        await client.subscribe("q", "billing", filter={"n": 1})
+    with pytest.raises(raftq.InvalidArgument, match="federated queue cannot"):
+        client.consumer("q", subscription="billing", filter={"n": 1})
+    await first.create_queue("own")
+    for queue in "q", "own":
+        await first.subscribe(queue, "billing", filter={"n": 1})
+    for call in (
+        client.create_queue("own", clusters=["a", "b"]),
+        client.move_queue("q", "b"),
+        client.receive("q", subscription="billing"),
+    ):
+        with pytest.raises(raftq.InvalidArgument, match="has a filter"):
+            await call
+    assert [queue.name for queue in await second.list_queues()] == ["q"]
+    assert set(await specs_of(second, "q", 5)) == {"default"}
+
+
+@simulated
 async def test_a_first_receive_subscribes_every_part(world, client):
     await client.create_queue("q", clusters=["a", "b"], partitions=2)
     await client.send_many("q", numbered(40))

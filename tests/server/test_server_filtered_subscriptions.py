@@ -324,7 +324,7 @@ def test_the_failures_of_one_subscription_refuse_only_its_own_messages(world, mo
     world.carry_out(scenario, timeout=2)
 
 
-def test_too_much_matching_refuses_a_transaction_whole_and_delays_no_dead_letter(
+def test_too_much_matching_refuses_a_transaction_whole_and_blocks_no_dead_letter(
     world, monkeypatch
 ):
     async def scenario(client):
@@ -339,7 +339,7 @@ def test_too_much_matching_refuses_a_transaction_whole_and_delays_no_dead_letter
         await client.send_many("source", KEYS, headers=HEADERS)
         for message in await client.receive("source", max_messages=99):
             await message.nack(reject=True)
-        await asyncio.sleep(120)
+        await asyncio.sleep(40)
         assert await drain(client) == WANTED
 
     monkeypatch.setattr(filter_admission, "MAX_FILTER_STEPS", 100)
@@ -366,6 +366,18 @@ def test_the_status_of_old_messages_of_a_log_comes_from_their_headers(world, mon
             ] * 20
 
     monkeypatch.setattr(filtering, "KEPT_RANGES", 4)
+    world.carry_out(scenario)
+
+
+def test_long_headers_cannot_stall_a_node(world):
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.subscribe("q", "billing", filter={"type": "#.a.#.b"})
+        headers = [{"type": f"{number}" + ".a" * 30_000} for number in range(12)]
+        with pytest.raises(MessageTooLarge, match="shorter headers"):
+            await client.send_many("q", KEYS[:12], headers=headers)
+        assert (await client.send("q", b"", headers=headers[0])).offset == 0
+
     world.carry_out(scenario)
 
 

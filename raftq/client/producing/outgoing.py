@@ -49,7 +49,8 @@ def full_at(config: Mapping[str, Any], partitions: int) -> Full:
 
     messages = DEFAULT_LIMITS.messages
     if FILTERS_KEY in config:
-        messages = min(messages, FILTERED_BATCH_MESSAGES)
+        # Each priority adds to the work of a message.
+        messages = min(messages, FILTERED_BATCH_MESSAGES // (config.get("priorities") or 1))
     return Full(
         bound(config.get("max_bytes"), DEFAULT_LIMITS.size),
         bound(config.get("max_messages"), messages),

@@ -15,8 +15,15 @@ from raftq.queue.producing.publish import message_sizes
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 
-MAX_FILTER_STEPS: Final = 400_000
-"""Of one batch or transaction, which every replica applies without a pause."""
+MAX_FILTER_STEPS: Final = 900_000
+"""Of one batch or transaction, which every replica applies without a pause. It takes up to half a second.
+
+It is this high because clients that know no filters send batches of 16,384 messages, and cannot split a refused one.
+"""
+_BATCH_STEPS: Final = 250_000
+"""What any batch may take, about 100 ms. Only many messages earn more, and long headers never do."""
+_MESSAGE_STEPS: Final = 40
+"""Enough for eight headers that all differ from message to message."""
 
 
 class Wanted(NamedTuple):
@@ -32,7 +39,7 @@ def checked_steps(partition: Partition, batch: Header, body: Buffer, *, spent: i
 
     Raises: MessageTooLarge; ProtocolError if its headers cannot be read, since nobody would get it.
     """
-    allowed = MAX_FILTER_STEPS - spent
+    allowed = min(_BATCH_STEPS + batch.count * _MESSAGE_STEPS, MAX_FILTER_STEPS - spent)
     steps = filtering.work(partition, batch, body, allowed)
     if steps > allowed:
         raise MessageTooLarge(
