@@ -328,11 +328,12 @@ def _crossings(coverage: "Coverage", seeds: int, campaign: _Campaign) -> dict[st
 
 
 def _print_crossings(coverage: "Coverage") -> None:
-    from raftq.sim.checks.coverage import ACTIONS, WORKLOADS  # noqa: PLC0415
+    from raftq.sim.checks.coverage import ACTIONS, OPTION_ACTIONS, WORKLOADS  # noqa: PLC0415
 
-    for title, subjects in (("option", OPTIONS), ("workload", WORKLOADS)):
+    tables = (("option", OPTIONS, OPTION_ACTIONS), ("workload", WORKLOADS, ACTIONS))
+    for title, subjects, actions in tables:
         rows = [(subject, *cells.values()) for subject, cells in coverage.rows(subjects)]
-        print_table((title, *ACTIONS), rows)
+        print_table((title, *actions), rows)
 
 
 def _read_names(kinds: Iterable[str], bug: str | None) -> tuple[tuple[str, ...], str | None]:

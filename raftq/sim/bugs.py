@@ -33,6 +33,7 @@ from raftq.sim.delivery_scenario import (
     leader_changes_with_empty_bucket,
     requeued_message_comes_first,
 )
+from raftq.sim.deployment.setup import Setup
 from raftq.sim.failover import run_failover, run_failover_scenario
 from raftq.sim.faults.mutations import planted
 from raftq.sim.fleet.plan import FleetPlan, Restart, Work, WorkerPlan
@@ -395,6 +396,12 @@ def _copying(workload: str, action: str, *mishaps: str) -> Plan:
     return _light(seconds=12, faults=0, crossing=Crossing(workload, action, mishaps, pace=1.5))
 
 
+def _filtering(*, has_users: bool = False) -> Plan:
+    """A short run of one node without faults, which has filters and a busy topic."""
+    crossing = Crossing(None, None, pace=1.0, has_filters=True)
+    return _light(nodes=1, seconds=8, faults=0, setup=Setup(has_users), crossing=crossing)
+
+
 def _hogging(kind: str, *, nodes: int = 1, seconds: int = 20, budget: int = 256 * KIB) -> Plan:
     """A run without faults, with a small budget for buffers and hogs of one kind that outlast it."""
     hogs = partial(HogLoad, kinds=(kind,), stall_seconds=(seconds,))
@@ -635,6 +642,13 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
         _light(scenario=keys_are_removed, nodes=1, groups=1, tuning=QUICK_ERASURE),
         "erased_before is false",
     ),
+    "empty-words-skipped": Bug(_filtering(), "(a |an un)wanted message has Status"),
+    "growth-drops-filter": Bug(_filtering(), r"matching-\w+ was created without its filter"),
+    "receive-recreates-unfiltered": Bug(
+        _filtering(), r"matching-selector\S+ was created without its filter"
+    ),
+    "letter-returns-to-all": Bug(_filtering(), r"\S+ got another's dead letter"),
+    "grant-covers-others": Bug(_filtering(has_users=True), r"\S+ was allowed to use"),
     "release-stops-at-oldest": Bug(SHORT_AGEING, _GROWING + "group-1/segment"),
     "columns-not-folded": Bug(SHORT_AGEING, _GROWING + r"Column\._values"),
     "client-keeps-queues": Bug(QUEUE_CHURN, _GROWING + r"AsyncClient\._producers"),

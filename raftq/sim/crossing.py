@@ -2,7 +2,7 @@
 
 import asyncio
 import itertools
-from collections import Counter
+from collections import ChainMap, Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -15,36 +15,45 @@ from raftq.sim.checks.coverage import (
     APPENDS,
     EFFECTS,
     ERASURE,
+    FILTERING,
+    GRANTS,
     LIMITS,
     ON_A_COPY,
     PIPELINE,
     REMOVAL,
     RESTORE,
     SCALING,
+    WITH_FILTERS,
     Pair,
 )
 from raftq.sim.checks.history import CommittedHistory
 from raftq.sim.checks.key_logs import KeyLogs
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.encryption import KEYS
+from raftq.sim.deployment.setup import draw_setup
 from raftq.sim.deployment.users import Grants
 from raftq.sim.environment.entropy import SimEntropy, generator
 from raftq.sim.environment.loop import MICROS
 from raftq.sim.workloads.appending import CRASH_IN_BURSTS, CRASHES, AppendLoad
+from raftq.sim.workloads.filtering import FilteredSampleLoad
 from raftq.sim.workloads.pipeline import PACE, PipelineLoad
 from raftq.sim.workloads.removing import SIZE_LIMITS, RemovalLoad
 from raftq.sim.workloads.samples import LINKED, SampleLoad
 from raftq.sim.workloads.side_load import SideLoad, watched
+from raftq.sim.workloads.topic import TopicLoad
 
 WORKLOAD_TURNS: Final = (APPENDS, PIPELINE, REMOVAL, LIMITS, REMOVAL, PIPELINE, None)
 ACTION_TURNS: Final = (*ON_A_COPY, None, None, *ON_A_COPY, None, None, None)
 """A run with all workloads and copies would cost too much.
 
-The periods have no common factor, also with `SCALING_EVERY`, `ERASURE_TURNS` and `draw_setup`, so every combination comes up.
+The periods have no common factor, also with `SCALING_EVERY`, `ERASURE_TURNS`, `FILTER_TURNS` and `draw_setup`,
+so every combination comes up.
 """
 SCALING_EVERY: Final = 5
 ERASURE_TURNS: Final = (False, True, True)
 """Whether the nodes erase, in a run with `REMOVAL`."""
+FILTER_TURNS: Final = (*(False, True) * 6, False)
+"""The other runs keep the paths tested that a partition leaves with its first filter."""
 ERASE_SECONDS: Final = 12
 FOCUSED_ERASE_SECONDS: Final = 4
 """Each round takes snapshots in every group, so a short period makes a run much slower."""
@@ -61,11 +70,13 @@ class Crossing(NamedTuple):
     scales: bool = False
     """Whether its first fault is a join, a drain or a removal."""
     pace: float = PACE
-    """Stretches the pauses of the pipeline."""
+    """Stretches the pauses of the pipeline and the topic."""
     is_thorough: bool = False
     """Whether `CopyCheck` also applies the rules that take further calls."""
     erase_within: int = 0
     """The nodes' period for erasure in seconds, or 0."""
+    has_filters: bool = False
+    """Whether the main workload and the samples have filtered subscriptions, and a topic is added."""
 
 
 def draw_crossing(seed: int) -> Crossing:
@@ -78,6 +89,7 @@ def draw_crossing(seed: int) -> Crossing:
         mishaps=tuple(name for name, chance in MISHAPS.items() if choose.random() < chance),
         scales=seed % SCALING_EVERY == 0,
         erase_within=ERASE_SECONDS if workload == REMOVAL and _erases(seed) else 0,
+        has_filters=FILTER_TURNS[seed % len(FILTER_TURNS)],
     )
 
 
@@ -87,7 +99,9 @@ def _erases(seed: int) -> bool:
 
 def draw_focused_crossing(seed: int, workload: str) -> Crossing:
     """For a run that was asked to have this workload. It has further mishaps, and thorough checks."""
-    crossing = draw_crossing(seed)._replace(workload=workload, is_thorough=True, erase_within=0)
+    crossing = draw_crossing(seed)._replace(
+        workload=workload, is_thorough=True, erase_within=0, has_filters=False
+    )
     if workload == REMOVAL and _erases(seed):
         return crossing._replace(erase_within=FOCUSED_ERASE_SECONDS)
     if workload == APPENDS:
@@ -103,10 +117,15 @@ def draw_focused_crossing(seed: int, workload: str) -> Crossing:
 
 def next_seed_for(pair: Pair, first: int) -> int:
     """The lowest seed from `first` on whose turns allow it to judge the pair."""
-    return next(seed for seed in itertools.count(first) if _allows(draw_crossing(seed), pair))
+    return next(seed for seed in itertools.count(first) if _allows(seed, pair))
 
 
-def _allows(crossing: Crossing, pair: Pair) -> bool:
+def _allows(seed: int, pair: Pair) -> bool:
+    crossing = draw_crossing(seed)
+    if (pair.subject in WITH_FILTERS or pair.action == FILTERING) and not crossing.has_filters:
+        return False
+    if pair.subject == GRANTS and not draw_setup(seed).has_users:
+        return False
     if pair.subject in WORKLOAD_TURNS and crossing.workload != pair.subject:
         return False
     if pair.subject in EFFECTS and crossing.workload != REMOVAL:
@@ -149,11 +168,13 @@ class Crossings:
         self._cluster = cluster
         self._crossing = crossing
         self._choose = generator(seed, "copies")
-        self._loads: list[SideLoad] = [SampleLoad(cluster, generator(seed, "samples"))]
+        samples = FilteredSampleLoad if crossing.has_filters else SampleLoad
+        self._loads: list[SideLoad] = [samples(cluster, generator(seed, "samples"))]
+        if crossing.has_filters:
+            self._loads.append(TopicLoad(cluster, generator(seed, "topic"), pace=crossing.pace))
         key_logs = KeyLogs()
         cluster.monitor.on_commit.append(key_logs.committed)
         twin = None
-        effects: Mapping[tuple[str, str], int] = {}
         if crossing.workload == REMOVAL:
             # A copy with a limit would expire messages by itself, which `CopyCheck` would have to excuse.
             size_limits = SIZE_LIMITS if crossing.action is None else ()
@@ -161,7 +182,6 @@ class Crossings:
                 cluster, generator(seed, "removal"), key_logs, size_limits=size_limits
             )
             self._loads.append(removal)
-            effects = removal.effects
         if crossing.workload == APPENDS:
             aimed = crash if CRASH_IN_BURSTS in crossing.mishaps else None
             self._loads.append(AppendLoad(cluster, generator(seed, "appends"), crash=aimed))
@@ -171,6 +191,7 @@ class Crossings:
             twin = pipeline.twin
         own = {queue: [load.name] for load in self._loads for queue in load.queues}
         sites = Sites(cluster, seed, tuning)
+        effects = ChainMap(*(load.effects for load in self._loads))
         subjects = Subjects({**workloads, **own}, LINKED, twin, effects)
         self.judge = Judge(
             sites, self.history, subjects, self._choose, is_thorough=crossing.is_thorough

@@ -59,7 +59,7 @@ from raftq.sim.operators.scaling import CRASHES_PER_CHANGE, Scaler
 from raftq.sim.scenario import Scenario, ScenarioDriver
 from raftq.sim.workloads import old_messages
 from raftq.sim.workloads.hogs import HogLoad
-from raftq.sim.workloads.hosts import CRASHING, HOSTS, WITH_LIMITS
+from raftq.sim.workloads.hosts import CRASHING, FILTERED_SUBSCRIBERS, HOSTS, WITH_LIMITS
 from raftq.sim.workloads.old_messages import OldMessages
 from raftq.sim.workloads.probes import Probes
 from raftq.sim.workloads.queues import THROTTLES
@@ -98,6 +98,8 @@ SMALL_CACHE_BYTES = 16_384
 INDEX_ROWS = (4, 16, 64)
 PAGE_MESSAGES = (4, 16, 500)
 """Small, so that key indexes are written and merged, and reads take several pages."""
+FILTERED_RANGES = (1, 8, 4_096)
+"""With the small values, subscriptions forget which messages they have filtered out."""
 
 TIMER_SLACK = Micros(200)
 CLIENT_CRASHES_MAX = 3
@@ -214,6 +216,7 @@ def run_plan(seed: int, plan: Plan, *, table: bool = False) -> Result:
         with (
             patch("raftq.storage.keys.index.TAIL_ROWS", choose.choice(INDEX_ROWS)),
             patch("raftq.server.keys.read.PAGE_MESSAGES", choose.choice(PAGE_MESSAGES)),
+            patch("raftq.queue.producing.filtering.KEPT_RANGES", choose.choice(FILTERED_RANGES)),
         ):
             violations = violations_of(loop, run.execute, run.cluster.monitor.violations)
         result = Result.of(loop, seed, run.initial_nodes, violations, run.counters())
@@ -312,6 +315,7 @@ class _Run:
             features=plan.features,
             limits=plan.limits,
             ready_cancels=draws_cancels and has_ready_cancels(seed),
+            filters=plan.crossing is not None and plan.crossing.has_filters,
             pace=CROSSING_PACE if plan.crossing else 1.0,
         )
         self.nemesis = Nemesis(loop, self.cluster, generator(seed, "nemesis"))
@@ -532,6 +536,8 @@ class _Run:
         workload = self.workload
         client = workload.client(environment, host)
         kinds = (WITH_LIMITS if self.plan.limits else HOSTS)[host]
+        if workload.has_filters:
+            kinds += FILTERED_SUBSCRIBERS.get(host, ())
         await together(kind(workload, client, host).run() for kind in kinds)
         await client.close()
 

@@ -13,7 +13,7 @@ from raftq.queue_options import OPTIONS
 from raftq.sim import reexec
 from raftq.sim import run as sim_run
 from raftq.sim.checks import coverage
-from raftq.sim.checks.coverage import ACTIONS, Pair
+from raftq.sim.checks.coverage import OPTION_ACTIONS, Pair
 from raftq.sim.run import Result
 from raftq.spark import run as spark_run
 from raftq.spark.java import SparkUnavailableError
@@ -112,7 +112,7 @@ def test_a_campaign_prints_its_table_and_may_lack_only_refused_pairs(judged, run
     table = found[-1]["crossings"]
     assert list(table["options"]) == list(OPTIONS)
     assert (table["unjudged"], table["required"]) == ([], True)
-    assert table["options"]["dedicated"] == dict.fromkeys(ACTIONS, 200) | {"move": "refused"}
+    assert table["options"]["dedicated"] == dict.fromkeys(OPTION_ACTIONS, 200) | {"move": "refused"}
 
 
 @pytest.mark.parametrize(

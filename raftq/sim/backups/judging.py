@@ -24,7 +24,18 @@ from raftq.sim.backups.sites import (
 )
 from raftq.sim.checks import twin as twins
 from raftq.sim.checks.copies import CopyCheck
-from raftq.sim.checks.coverage import COMPACTION, PROMOTION, UPGRADE, Pair, pairs_of
+from raftq.sim.checks.coverage import (
+    COMPACTION,
+    FILTERING,
+    FILTERS,
+    GRANTS,
+    PROMOTION,
+    TOPIC,
+    UPGRADE,
+    Pair,
+    pairs_of,
+)
+from raftq.sim.checks.filter_model import LASTING
 from raftq.sim.checks.history import CommittedHistory, Event, Original
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.checks.twin import Twin, Window
@@ -64,7 +75,7 @@ class Subjects(NamedTuple):
     """A queue without consumers. A stray message does no harm there, and it can be replaced."""
     twin: Twin | None
     effects: Mapping[tuple[str, str], int] = {}
-    """By queue and one of `coverage.EFFECTS`, the virtual time at which that was first seen."""
+    """By queue and one of the effects in `coverage`, the virtual time at which that was first seen."""
 
     def rows_of(self, queue: str, time: int) -> list[str]:
         """Return the queue's workloads, and the effects that it has had by then."""
@@ -126,7 +137,7 @@ class Judge:
         second = self._sites.start(DEFAULT_TUNING)
         await backups.restore(second, manifest)
         if copy.action != PROMOTION:  # A mirror copies no users.
-            await self._on(second, what, self._check_users)
+            await self._on(second, what, partial(self._check_users, copy.windows))
         await self._consume(second, f"the backup of {what}", originals, copy.windows)
         second.kill(*second.nodes)
 
@@ -139,9 +150,11 @@ class Judge:
         checks = await self._consume(self._sites.primary, "the primary", originals, windows)
         for name, check in checks.items():
             queue = self._history.queues[name]
+            if (name, FILTERS) in self.subjects.effects:
+                self.pairs |= pairs_of(FILTERING, check.config, ())
             for event in self._history.events[queue.queue] + compactions[name]:
                 if any(map(event.has_met, check.judged)):
-                    # Every effect needs the newest feature level, so it can only follow an upgrade.
+                    # Every effect needs a recent feature level, so it may have to wait for the upgrade.
                     rows = self.subjects.rows_of(name, now if event.action == UPGRADE else event.at)
                     self.pairs |= pairs_of(event.action, event.config, rows)
 
@@ -203,11 +216,16 @@ class Judge:
             each.has_reached_limit for each in checks.values()
         )
 
-    async def _check_users(self, client: AsyncClient) -> None:
-        if self._history.users:
-            found = {each.name for each in await client.list_users()}
-            if found != self._history.users:
-                raise ViolationError(f"it has the users {sorted(map(str, found))}")
+    async def _check_users(self, windows: Mapping[str, Window], client: AsyncClient) -> None:
+        if not self._history.users:
+            return
+        users = {each.name: each for each in await client.list_users()}
+        if users.keys() != self._history.users:
+            raise ViolationError(f"it has the users {sorted(map(str, users))}")
+        if TOPIC in windows and GRANTS in self.subjects.rows_of(TOPIC, windows[TOPIC].first):
+            service = users[LASTING[0]]
+            if {each.queues for each in service.grants} != {f"{TOPIC}~{service.name}"}:
+                raise ViolationError(f"a grant on a subscription has changed: {service}")
 
     async def _roll_back(self, site: Cluster, backups: Backups) -> None:
         command, spare = Command(OPERATOR, site), self.subjects.spare

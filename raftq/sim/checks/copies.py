@@ -11,11 +11,12 @@ Rules
 5. The default subscription delivers nothing that was settled or cancelled, and none delivers during a pause.
 6. What was removed before the cut does not return. Beyond that, only what was removed during the cut, or is
    superseded in the copy itself, may be absent. A key has no version only if it may have been forgotten.
+7. A filtered subscription delivers what it owes, and nothing unwanted, also of what is written to the copy.
 
 A thorough check has two more rules, which take further calls:
 
-7. The first receive stays within the delivery limits.
-8. A ready message is delivered, unless it waits for an earlier one of its key.
+8. The first receive stays within the delivery limits.
+9. A ready message is delivered, unless it waits for an earlier one of its key.
 """
 
 from collections import Counter
@@ -41,6 +42,7 @@ from raftq.queue.config import BY_KEY, BY_TIME, QueueConfig
 from raftq.queue.delivery_limits import DeliveryLimits, KeyLimits, limits_of
 from raftq.queue.ordering.per_key import WINDOW
 from raftq.queue_options import DELIVERY_OPTIONS, OPTIONS
+from raftq.sim.checks.filter_model import WANTED_BY_ALL
 from raftq.sim.checks.partition_model import ends_messages
 from raftq.sim.checks.replication import ViolationError
 from raftq.wire.control import LETTERS_MAX
@@ -67,6 +69,14 @@ class Record(NamedTuple):
     @classmethod
     def of(cls, message: Message | DeadLetter) -> "Record":
         return cls(message.partition, message.offset, message.key, message.body)
+
+
+class Filtered(NamedTuple):
+    """What is known of a filtered subscription that the original had before the cut."""
+
+    owed: AbstractSet[Record]
+    barred: AbstractSet[Record]
+    """The messages that it must not deliver: older than it, unwanted, foreign or settled."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +115,10 @@ class Expected:
     """The lowest value that the option has had, or 0. A partition gets a change later than the metadata."""
     forgets_keys: bool = False
     """Whether it has ever had `forget_keys`."""
+    filtered: Mapping[str, Filtered] = field(default_factory=dict)
+    """By subscription."""
+    has_default: bool = True
+    """Whether it has the default subscription."""
 
 
 def _most_at_once(limits: DeliveryLimits | KeyLimits) -> int:
@@ -121,7 +135,7 @@ class CopyCheck:
         ends: The offset at which each partition's prefix ends, as a promotion reports it. By default
             that is the copy's next offset.
         expected: What else is known of the original.
-        is_thorough: Whether to apply rules 7 and 8.
+        is_thorough: Whether to apply rules 8 and 9.
     """
 
     def __init__(
@@ -147,7 +161,7 @@ class CopyCheck:
         self.judged: set[Record] = set()
         """The messages of the history that `check` has seen in the copy."""
         self.delivered: list[Record] = []
-        """What the subscription has delivered in the last `check`, with any arrivals."""
+        """What the last subscription of the last `check` has delivered, with any arrivals."""
         self._keys = sorted({each.key for each in self.history if each.key})
         """They include those whose messages are all beyond the prefix."""
         self._removable: set[Record] = set()
@@ -157,7 +171,7 @@ class CopyCheck:
         """Apply all rules.
 
         Args:
-            consumes: Empty the default subscription, instead of a new one.
+            consumes: Empty the default subscription and the filtered ones, instead of a new one.
             waits: Also wait for the messages that are delayed or in flight.
         """
         before = await self._client.describe_queue(self._queue)
@@ -171,7 +185,7 @@ class CopyCheck:
         read_by_key = {key: await self._client.read_key(self._queue, key) for key in keys}
         if config.paused and await self._client.receive(self._queue):
             raise ViolationError(f"{self._queue!r} has delivered a message although it is paused")
-        subscription = DEFAULT_SUBSCRIPTION if consumes else _SUBSCRIPTION
+        subscription = DEFAULT_SUBSCRIPTION if consumes and expected.has_default else _SUBSCRIPTION
         after = await self._consume(subscription, waits=waits)
 
         # Retention goes on meanwhile. So the start before the check bounds what a source may show,
@@ -200,6 +214,8 @@ class CopyCheck:
         # A dead letter that was redriven may lie below the start of a log.
         self._compare("a subscription", self.delivered, self.history if consumes else retained, ())
         self._check_deliveries(subscription, after)
+        for name in expected.filtered:
+            await self._check_filtered(name, before, consumes=consumes)
         ends = {each.partition: each.next_offset for each in after.partitions}
         self.expected = replace(expected, configs=[after.config], least_ends=ends, most_ends={})
 
@@ -217,12 +233,22 @@ class CopyCheck:
                 raise ViolationError(f"{queue!r} has given out an offset again: {receipt}")
             ends[receipt.partition] = receipt.offset + 1
             written.add(Record(receipt.partition, receipt.offset, key, body))
+        filtered = dict(self.expected.filtered)
+        if filtered:
+            receipt = await client.send(queue, body, headers=WANTED_BY_ALL, acks="quorum")
+            ends[receipt.partition] = receipt.offset + 1
+            wanted = Record(receipt.partition, receipt.offset, None, body)
+            for name, known in self.expected.filtered.items():
+                filtered[name] = Filtered(owed=known.owed | {wanted}, barred=known.barred | written)
+            written.add(wanted)
         self.history = sorted((*self.history, *written))
-        expected = replace(self.expected, least_ends=ends)
+        expected = replace(self.expected, least_ends=ends, filtered=filtered)
         if ends_messages(config) or config.ordering == BY_TIME:
             self.expected = replace(expected, transient=expected.transient | written)
-        else:
+        elif expected.has_default:
             self.expected = replace(expected, owed=expected.owed | written)
+        else:
+            self.expected = expected
 
     # --- Asking the copy -----------------------------------------------------------------------
 
@@ -286,6 +312,22 @@ class CopyCheck:
             await self._client.unsubscribe(self._queue, subscription)
         self.delivered.sort()
         return described
+
+    async def _check_filtered(
+        self, name: str, described: QueueDescription, *, consumes: bool
+    ) -> None:
+        """Apply rule 7, once the limits are lifted."""
+        where = f"in {self._queue!r}, {name}"
+        if any(name not in each.subscriptions for each in described.partitions):
+            raise ViolationError(f"{where} is missing")
+        if not consumes:
+            return
+        self.delivered = []
+        drained = await self._drain(name, waits=False)
+        if barred := self.expected.filtered[name].barred & set(self.delivered):
+            raise ViolationError(f"{where} has delivered the unwanted {min(barred)!r:.200}")
+        self._compare(name, sorted(self.delivered), self.history, ())
+        self._check_deliveries(name, drained)
 
     async def _drain(self, subscription: str, *, waits: bool) -> QueueDescription:
         for attempt in range(_WAITS_MAX):
@@ -365,6 +407,8 @@ class CopyCheck:
 
     def _owed(self, subscription: str, described: QueueDescription) -> set[Record]:
         """What the subscription had to deliver, including what it has delivered by now."""
+        if filtered := self.expected.filtered.get(subscription):
+            return (set(self.history) & filtered.owed) - self._removable
         is_log = QueueConfig.from_map(self.config).is_log
         if is_log and subscription != DEFAULT_SUBSCRIPTION:
             return self._retained(described) - self._removable

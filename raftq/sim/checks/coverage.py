@@ -19,6 +19,9 @@ RECOVERY: Final = "recovery"
 ON_A_COPY: Final = (RESTORE, PROMOTION, RECOVERY)
 """These lose history, so the primary goes on without them."""
 ACTIONS: Final = (MOVE, SCALING, UPGRADE, COMPACTION, *ON_A_COPY)
+FILTERING: Final = "filtering"
+"""A further column for options: a subscription of such a queue has filtered out a message."""
+OPTION_ACTIONS: Final = (*ACTIONS, FILTERING)
 
 MESSAGING: Final = "messaging"
 OLD_MESSAGES: Final = "old messages"
@@ -36,7 +39,25 @@ ERASURE: Final = "erased messages"
 EFFECTS: Final = (SPLITTING, SUPERSEDING, DELETION, FORGETTING, ERASURE)
 """What `REMOVAL` brings about. A pair counts only if that has happened before the action, or after an upgrade."""
 
-WORKLOADS: Final = (MESSAGING, OLD_MESSAGES, SAMPLES, APPENDS, PIPELINE, LIMITS, REMOVAL, *EFFECTS)
+TOPIC: Final = "topic"
+FILTERS: Final = "filtered messages"
+GROWTH: Final = "filters after growth"
+RETURNS: Final = "returned letters"
+GRANTS: Final = "subscription grants"
+WITH_FILTERS: Final = (TOPIC, FILTERS, GROWTH, RETURNS, GRANTS)
+"""The workload that a run with filters adds, and that run's effects, which count like `EFFECTS`."""
+
+WORKLOADS: Final = (
+    MESSAGING,
+    OLD_MESSAGES,
+    SAMPLES,
+    APPENDS,
+    PIPELINE,
+    LIMITS,
+    REMOVAL,
+    *EFFECTS,
+    *WITH_FILTERS,
+)
 
 REFUSED: Final = "refused"
 
@@ -57,6 +78,10 @@ def pairs_of(action: str, config: Mapping[str, Any], workloads: Iterable[str]) -
     return {Pair(subject, action) for subject in (*options, *workloads)}
 
 
+def _row_of(subject: str) -> list[Pair]:
+    return [Pair(subject, action) for action in (OPTION_ACTIONS if subject in OPTIONS else ACTIONS)]
+
+
 class Coverage:
     """Counts the seeds that have judged each pair."""
 
@@ -67,13 +92,12 @@ class Coverage:
 
     def unjudged(self) -> list[Pair]:
         """The pairs that are neither judged nor refused."""
-        pairs = (Pair(subject, action) for subject in (*OPTIONS, *WORKLOADS) for action in ACTIONS)
+        pairs = (pair for subject in (*OPTIONS, *WORKLOADS) for pair in _row_of(subject))
         return [each for each in pairs if not self.seeds[each] and each not in self.refused]
 
     def rows(self, subjects: Iterable[str]) -> Iterator[tuple[str, dict[str, int | str]]]:
         for subject in subjects:
-            pairs = [Pair(subject, action) for action in ACTIONS]
-            yield subject, {each.action: self._cell(each) for each in pairs}
+            yield subject, {each.action: self._cell(each) for each in _row_of(subject)}
 
     def _cell(self, pair: Pair) -> int | str:
         return REFUSED if pair in self.refused else self.seeds[pair]

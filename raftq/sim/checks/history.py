@@ -9,14 +9,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftq.batch import IMPORTED, PUBLISH, Batch, Buffer, read_stamp
-from raftq.ids import GroupId, Partition
+from raftq.ids import GroupId
 from raftq.limits import SECOND
 from raftq.metadata import MetadataMachine, Queue
-from raftq.queue.config import QueueConfig
+from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.queue.replies import Published
 from raftq.raft.entry import Entry, commands
-from raftq.sim.checks.copies import Expected, Record
+from raftq.sim.checks.copies import Expected, Filtered, Record
 from raftq.sim.checks.coverage import MOVE, SCALING
+from raftq.sim.checks.filter_model import LASTING
 from raftq.sim.checks.homes import Homes
 from raftq.sim.checks.partition_model import PartitionModel, ends_messages
 from raftq.sim.checks.twin import Window
@@ -155,15 +156,20 @@ class CommittedHistory:
         configs = self._configs[queue.queue]
         earlier = [config for at, config in configs if at < window.first]
         within = [config for at, config in configs if window.first <= at <= window.last]
-        models = {
-            number: self._homes.partitions[queue.queue, number]
-            for number in map(Partition, partitions)
-            if (queue.queue, number) in self._homes.partitions
-        }
+        models = self._homes.partitions_of(queue.queue)
         all_configs = [QueueConfig.from_map(config) for _, config in configs]
-        fates = _Fates(window, all_configs)
-        for record in records:
-            fates.add(record, models[Partition(record.partition)])
+
+        def fates_in(subscription: str) -> _Fates:
+            fates = _Fates(subscription, window, all_configs)
+            for record in records:
+                fates.add(record, models[record.partition])
+            return fates
+
+        def had(subscription: str) -> bool:
+            copies = [model.subscriptions.get(subscription) for model in models.values()]
+            return all(each and each.subscribed_at < window.first for each in copies)
+
+        fates = fates_in(DEFAULT_SUBSCRIPTION)
         expected = Expected(
             configs=earlier[-1:] + within,
             least_ends=least_ends,
@@ -180,6 +186,10 @@ class CommittedHistory:
             keep_last=min((each.keep_last for each in all_configs if each.keep_last), default=0),
             forgets_keys=any(each.forget_keys for each in all_configs),
             knows_all_keys=all(each.needs_keys for each in all_configs),
+            filtered={
+                each: fates_in(each).as_filtered() for each in LASTING if models and had(each)
+            },
+            has_default=had(DEFAULT_SUBSCRIPTION),
         )
         return Original(records, expected)
 
@@ -196,13 +206,13 @@ class CommittedHistory:
 
 
 class _Fates:
-    """Sorts the messages of one queue into the sets of `Expected`.
+    """Sorts the messages of one subscription into the sets of `Expected`.
 
     The models show the present, which is later than the cut. So a message counts as owed only if
     nothing but an ack after the window can have ended it by now.
     """
 
-    def __init__(self, window: Window, configs: Sequence[QueueConfig]) -> None:
+    def __init__(self, subscription: str, window: Window, configs: Sequence[QueueConfig]) -> None:
         self.transient: set[Record] = set()
         self.owed: set[Record] = set()
         self.settled: set[Record] = set()
@@ -210,12 +220,23 @@ class _Fates:
         self.not_due: set[Record] = set()
         self.removed: set[Record] = set()
         self.removed_from_end: dict[Record, int] = {}
+        self._unwanted: set[Record] = set()
+        self._subscription = subscription
         self._window = window
         self._ends_messages = any(map(ends_messages, configs))
         self._forwards = any(each.dead_letter_queue for each in configs)
 
+    def as_filtered(self) -> Filtered:
+        return Filtered(owed=self.owed, barred=self._unwanted | self.settled)
+
     def add(self, record: Record, model: PartitionModel) -> None:
-        offset, subscription = record.offset, model.subscriptions["default"]
+        offset, subscription = record.offset, model.subscriptions.get(self._subscription)
+        if subscription is None:
+            return
+        is_passed_over = offset in subscription.unwanted or offset in subscription.foreign
+        if is_passed_over or offset < subscription.start:
+            self._unwanted.add(record)
+            return
         message = subscription.messages.get(offset)
         ended, ended_at = (message.ended, message.ended_at) if message else ("", 0)
         is_transient = (

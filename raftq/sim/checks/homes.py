@@ -27,6 +27,12 @@ class Homes:
     def has_fenced(self) -> bool:
         return bool(self._fenced)
 
+    def partitions_of(self, queue: int) -> dict[int, PartitionModel]:
+        """Those of one queue, by their numbers."""
+        return {
+            number: model for (owner, number), model in self.partitions.items() if owner == queue
+        }
+
     def created(self, where: PartitionKey, partition: PartitionModel) -> None:
         if self.partitions.setdefault(where, partition) is not partition:
             raise ViolationError(f"{where} was created in a second group")

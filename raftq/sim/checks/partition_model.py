@@ -4,18 +4,21 @@ The state is derived from commands and replies and kept per message, without ran
 deliberately naive, so that it does not share the bugs of the optimized state machine.
 """
 
+import json
 from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftq import levels
-from raftq.batch import NO_DEDUP, Buffer, Header, absolute_time, column
+from raftq.batch import NO_DEDUP, Batch, Buffer, Header, absolute_time, column
 from raftq.ids import Partition, QueueId
 from raftq.limits import DELAY_MICROS_MAX
 from raftq.machine import Lead
 from raftq.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
 from raftq.sim.checks.cancellations import UncertainCancellations
+from raftq.sim.checks.filter_model import FILTERED_PREFIX, ValuesByHeader, is_foreign, wants
 from raftq.sim.checks.key_order import KeyOrder
+from raftq.sim.checks.replication import ViolationError
 
 NEVER = 1 << 62
 HASH_BYTES = len(NO_DEDUP)
@@ -82,6 +85,13 @@ class Subscription:
         self.expires = expires
         self.settled = 0
         self.messages: dict[int, MessageState] = {}
+        self.subscribed_at = 0
+        """The virtual time of its creation; 0 if it is as old as its partition."""
+        self.filter: ValuesByHeader = {}
+        self.unwanted: set[int] = set()
+        """The offsets that its filter does not match. Deduplication comes first, so none is a duplicate."""
+        self.foreign: set[int] = set()
+        """The dead letters that have returned for another subscription. Clients pass over them."""
 
 
 def _log_time(value: int, batch: Header, now: int, lead: Lead) -> int:
@@ -248,9 +258,30 @@ class PartitionModel:
                 if message.due > self.ticked:
                     yield message.due, offset
 
-    def subscribe(self, name: str, start: int, *, now: int, expires: int = 0) -> None:
+    def subscribe(
+        self, name: str, start: int, *, now: int, expires: int = 0, filter_text: str = ""
+    ) -> None:
+        """Raises: ViolationError."""
+        if name.startswith(FILTERED_PREFIX) and not filter_text:
+            raise ViolationError(f"{name} was created without its filter")
         order = KeyOrder(self.is_live) if self.config.ordering == BY_KEY else None
         self.subscriptions[name] = Subscription(start, order, now=now, expires=expires)
+        if filter_text:
+            self.subscriptions[name].filter = json.loads(filter_text)
+
+    @property
+    def has_filters(self) -> bool:
+        return any(each.filter for each in self.subscriptions.values())
+
+    def _match(self, body: Buffer, base: int) -> None:
+        for offset, headers in enumerate(Batch(bytes(body)).headers(), base):
+            if offset in self.undeliverable:
+                continue
+            for name, subscription in self.subscriptions.items():
+                if not wants(subscription.filter, headers):
+                    subscription.unwanted.add(offset)
+                elif is_foreign(name, headers):
+                    subscription.foreign.add(offset)
 
     def publish(self, batch: Header, body: Buffer, now: int, lead: Lead) -> list[tuple[int, int]]:
         """Add a batch. Return each duplicate's index in the batch, with its original's offset."""
@@ -260,6 +291,8 @@ class PartitionModel:
         duplicates = list(self._duplicates(batch, body, base, now))
         for position, _ in duplicates:
             self.undeliverable[base + position] = "a duplicate"
+        if self.has_filters:
+            self._match(body, base)
         for position, due in enumerate(self._dues(batch, body, now, lead)):
             if due > now:
                 self.dues[base + position] = due
@@ -357,6 +390,8 @@ class PartitionModel:
 
     def problem(self, subscription: Subscription, offset: int, *, now: int) -> str:
         """Why the message must not be delivered now, or "". The caller checks for another holder."""
+        if offset in subscription.unwanted:
+            return "although its filter does not match it"
         message = subscription.messages.get(offset)
         if message is not None and message.ended:
             return f"after it was {message.ended}"
@@ -399,6 +434,8 @@ class PartitionModel:
         if self.config.is_log and not has_left_log:
             return False
         for subscription in self.subscriptions.values():
+            if offset in subscription.unwanted:
+                continue
             message = subscription.messages.get(offset)
             if not (has_left_log if message is None else message.ended == "settled"):
                 return False
@@ -409,6 +446,7 @@ class PartitionModel:
         message, config = subscription.messages.get(offset), self.config
         return (
             offset in self.undeliverable
+            or offset in subscription.unwanted
             or offset in self.maybe_cancelled
             or self.may_have_expired(offset)
             or config.overflow != REJECT

@@ -21,6 +21,7 @@ Rules
 9. Deliveries respect pauses, limits and fairness (`delivery_limits.py`).
 10. A message's reported status agrees with its state in the model (`statuses.py`).
 11. A removed message is not delivered again, unless it is redriven. `key_logs.py` checks the removal itself.
+12. A filtered subscription gets and counts only the messages that match (`filtered.py`).
 """
 
 from collections.abc import Callable, Container, Iterator, Sequence
@@ -46,6 +47,7 @@ from raftq.queue.consuming.leases import OK
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivery, DropWaits, Published, Range, Settled, SweepStep
 from raftq.queue.state.transit import FENCED, OPEN, VERIFIED
+from raftq.sim.checks.filtered import check_filtered
 from raftq.sim.checks.homes import Homes
 from raftq.sim.checks.lateness import Lateness
 from raftq.sim.checks.offset_lines import check_line
@@ -92,6 +94,8 @@ class QueueModel:
         self._lateness = Lateness()
         self._moved: dict[PartitionKey, bool] = {}
         """Partitions whose cursors the current entry may have moved."""
+        self._filtered_from: dict[PartitionKey, int] = {}
+        """The first offset that the current entry has published to each partition with filters."""
         self._handlers: dict[type, Callable[[Meta, Any, Any], None]] = {
             commands.Tick: self._tick,
             commands.Configure: self._configure,
@@ -152,8 +156,10 @@ class QueueModel:
             return
         partition = self.partitions[where] = PartitionModel(command.config, self._ticked)
         self._homes.created(where, partition)
-        for name, expires in command.subscriptions:
-            partition.subscribe(name, 0, now=meta.log_time, expires=expires)
+        for spec in command.subscriptions:
+            partition.subscribe(
+                spec.name, 0, now=meta.log_time, expires=spec.expires_us, filter_text=spec.filter
+            )
         self._homes.limits[where].configure(meta.log_time)
 
     def _drop(self, _: Meta, command: commands.Drop, reply: object) -> None:
@@ -170,6 +176,8 @@ class QueueModel:
         base = partition.next_offset
         repeated = partition.publish(read_header(body), body, meta.log_time, self._lead)
         self._homes.limits[where].published(base)
+        if partition.has_filters:
+            self._filtered_from.setdefault(where, base)
         partition.note_stale(base, now=meta.log_time, level=self._level)
         if (reply.base_offset, reply.repeated) != (base, tuple(repeated)):
             raise ViolationError(
@@ -183,8 +191,11 @@ class QueueModel:
         partition = self.partitions[command.queue, command.partition]
         known, now = partition.subscriptions.get(command.subscription), meta.log_time
         if known is None or (known.expires and known.used + known.expires <= partition.ticked):
-            expires = command.expires_us
-            partition.subscribe(command.subscription, reply.start, now=now, expires=expires)
+            name, expires = command.subscription, command.expires_us
+            partition.subscribe(
+                name, reply.start, now=now, expires=expires, filter_text=command.filter
+            )
+            partition.subscriptions[name].subscribed_at = self.now
             self._homes.limits[command.queue, command.partition].configure(now)
 
     def _unsubscribe(self, meta: Meta, command: commands.Unsubscribe, _reply: object) -> None:
@@ -583,6 +594,8 @@ class QueueModel:
             self._homes.limits[where].after_entry(machine, meta.log_time, next_timer=deadline)
             if partition.config.max_messages:
                 self._check_limits(where, machine.describe(*where), meta.log_time)
+            if where in self._filtered_from:
+                check_filtered(machine, where, partition, first_new=self._filtered_from.pop(where))
         for key, transit in machine.transits.items():
             if transit.phase == VERIFIED:
                 self._shifts[key] = transit.shift

@@ -65,8 +65,12 @@ def _is_possible(
 ) -> bool:
     if offset < subscription.start:
         return status.state == "unknown"
+    if offset in subscription.unwanted:
+        return status.reason == "filtered" or status.state == "unknown"
     if status.reason in _UNMODELED_REASONS:
         return True
+    if status.reason == "filtered":
+        return False
     message = subscription.messages.get(offset)
     if message is not None and message.ended == "settled":
         return status.state in {"acked", "unknown"}

@@ -12,11 +12,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from raftq import filters
 from raftq.backup import locks, prune, restore
 from raftq.backup.cluster import ClusterRequests
 from raftq.backup.cut import Cut
 from raftq.batch.conditions import decode_conditions
-from raftq.client.consuming import scheduler
+from raftq.client.consuming import foreign, scheduler
 from raftq.client.consuming.feed import Feed
 from raftq.client.consuming.reader import Reader
 from raftq.client.reading.duplicates import Duplicates
@@ -59,6 +60,7 @@ from raftq.raft.membership import Membership
 from raftq.raft.messages import Append, AppendReply, Heartbeat
 from raftq.raft.persistence import Persistence
 from raftq.raft.replica import Replica
+from raftq.security.permissions import Pattern
 from raftq.server.access.guard import Guard
 from raftq.server.buffers.headroom import Headroom
 from raftq.server.buffers.responses import Recipient, Reservation, ResponseMemory
@@ -71,7 +73,7 @@ from raftq.server.keys.superseded import WindowSearch
 from raftq.server.listener import ClientConnection
 from raftq.server.metadata_view import MetadataView
 from raftq.server.standby.skipped import SkippedOffsets
-from raftq.server.subscriptions import plan
+from raftq.server.subscriptions import coordinator, copies, plan
 from raftq.server.subscriptions.upkeep import SubscriptionUpkeep
 from raftq.storage import recovery
 from raftq.storage.kept import writer as kept_writer
@@ -387,6 +389,10 @@ def _with_fixed_end(keep: Function, partition: PartitionReader[Any], *fetched: o
     partition._absent = replace(partition._absent, log_end=0)
 
 
+def _without_filters(confirmed: Function, *arguments: Any) -> list[Any]:
+    return [spec._replace(filter="") for spec in confirmed(*arguments)]
+
+
 MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # Votes, the candidate's own included, count before they are synced.
     "vote_unsynced": [
@@ -615,6 +621,20 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "small_response_waits": [Wrap(Headroom, "lend", _returns(None))],
     # A request counts only once it is complete.
     "upload_not_counted": [Wrap(ClientConnection, "_count_upload", _returns(None))],
+    # A filter takes "order..paid" for "order.paid".
+    "empty_words_skipped": [
+        Wrap(filters, "_words", lambda split, text: [word for word in split(text) if word])
+    ],
+    # A new partition gets the queue's subscriptions without their filters.
+    "growth_drops_filter": [Wrap(copies, "confirmed", _without_filters)],
+    # A receive creates a subscription again that has had a filter.
+    "receive_recreates_unfiltered": [Wrap(coordinator._Change, "_check_filter", _returns(None))],
+    # A receiver does not notice that a returned dead letter is for another subscription.
+    "letter_returns_to_all": [Wrap(foreign, "_contains_name", _returns(False))],
+    # A grant on one subscription covers all of its queue.
+    "grant_covers_others": [
+        Wrap(Pattern, "includes", lambda test, it, queue, _: test(it, queue, it.subscriptions))
+    ],
     # Log truncation also drops messages that are still needed.
     "truncation_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }

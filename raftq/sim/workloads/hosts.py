@@ -6,6 +6,7 @@ Add a worker for each new client feature, and a rule in `Ledger` or `QueueModel`
 from typing import Final
 
 from raftq.sim.workloads.consuming import Prefetcher, ReceivingWorker, Redriver, TemporarySubscriber
+from raftq.sim.workloads.filtering import FilteredSubscriber
 from raftq.sim.workloads.holds import HoldReader
 from raftq.sim.workloads.leasing import LeaseConsumer
 from raftq.sim.workloads.limiting import EagerReceiver, LimitChanger
@@ -55,6 +56,9 @@ WITH_LIMITS: Final = HOSTS | {
     "c3": (*HOSTS["c3"], EagerReceiver),
 }
 """The hosts of a run with delivery limits."""
+
+FILTERED_SUBSCRIBERS: Final = {"c1": (FilteredSubscriber, FilteredSubscriber)}
+"""The further workers of a run with filters."""
 
 CRASHING: Final = ("c2", "c3")
 """Hosts whose client processes are killed now and then."""

@@ -66,8 +66,6 @@ class RemovalLoad(SideLoad):
         size_limits: Sequence[int] = (),
     ) -> None:
         super().__init__(cluster, choose)
-        self.effects: dict[tuple[str, str], int] = {}
-        """By queue and one of `coverage.EFFECTS`, the virtual time at which that was first seen."""
         self._key_logs = key_logs
         self._pause_seconds = pause_seconds
         self._has_size_limits = bool(size_limits)
@@ -179,7 +177,7 @@ class RemovalLoad(SideLoad):
             self._reports[where] = erased_before
             if erasure.check_report(where, GroupId(partition.group), round(erased_before * MICROS)):
                 self.counters["reports of erasure checked"] += 1
-                self._note(name, coverage.ERASURE)
+                self._note_effect(name, coverage.ERASURE)
 
     # --- Coverage ------------------------------------------------------------------------------
 
@@ -190,15 +188,12 @@ class RemovalLoad(SideLoad):
             if self._erasure is not None:
                 self._erasure.note_deaths()
 
-    def _note(self, name: str, effect: str) -> None:
-        self.effects.setdefault((name, effect), self._cluster.loop.now)
-
     def _note_effects(self) -> None:
         if (FAILURES, coverage.SPLITTING) not in self.effects and self._has_split_jobs():
-            self._note(FAILURES, coverage.SPLITTING)
+            self._note_effect(FAILURES, coverage.SPLITTING)
         for name, logs in self._users.logs.items():
             for effect in sorted({effect for log in logs for effect in log.effects}):
-                self._note(name, effect)
+                self._note_effect(name, effect)
 
     def _has_split_jobs(self) -> bool:
         """Jobs are never sent alone, so a batch of one job is a single."""

@@ -14,7 +14,7 @@ from typing import Any, Final
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueFull
 from raftq.limits import KIB
-from raftq.queue.config import QueueConfig
+from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.queue_options import OPTIONS, Option
 from raftq.sim.checks.coverage import SAMPLES
 from raftq.sim.deployment.cluster import SimCluster
@@ -143,21 +143,28 @@ class SampleLoad(SideLoad):
                 await client.pause_queue(name)
 
     async def _send(self, client: AsyncClient, name: str) -> None:
-        choose, options = self._choose, self._options[name]
+        choose = self._choose
         count = choose.randint(1, 4)
         padding = choose.randbytes(choose.randrange(_PADDING_BYTES_MAX)).hex().encode()
         bodies = [b"%d %s" % (next(self._numbers), padding) for _ in range(count)]
-        given: dict[str, Any] = {"keys": choose.choices(_KEYS, k=count)}
+        await client.send_many(name, bodies, **self._draw_send_options(name, count))
+        self.counters["samples sent"] += count
+
+    def _draw_send_options(self, name: str, count: int) -> Options:
+        choose, options = self._choose, self._options[name]
+        given: Options = {"keys": choose.choices(_KEYS, k=count)}
         if "priorities" in options:
             given["priority"] = choose.randrange(options["priorities"])
         if "dedup_window" in options:
-            given["dedup_id"] = [str(choose.randrange(40)) for _ in bodies]
-        await client.send_many(name, bodies, **given)
-        self.counters["samples sent"] += count
+            given["dedup_id"] = [str(choose.randrange(40)) for _ in range(count)]
+        return given
 
-    async def _consume(self, client: AsyncClient, name: str) -> None:
+    async def _consume(
+        self, client: AsyncClient, name: str, subscription: str = DEFAULT_SUBSCRIPTION
+    ) -> None:
         """The first message may fail, or stay in flight."""
-        messages = await client.receive(name, max_messages=self._choose.randint(1, 6))
+        count = self._choose.randint(1, 6)
+        messages = await client.receive(name, subscription=subscription, max_messages=count)
         self.counters["samples received"] += len(messages)
         fate = self._choose.choice(("ack", "nack", "reject", "abandon"))
         acknowledged = messages if fate == "ack" else messages[1:]

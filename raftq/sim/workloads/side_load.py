@@ -33,6 +33,8 @@ class SideLoad:
 
     def __init__(self, cluster: SimCluster, choose: random.Random) -> None:
         self.counters: Counter[str] = Counter()
+        self.effects: dict[tuple[str, str], int] = {}
+        """By queue and one of the effects in `coverage`, the virtual time at which that was first seen."""
         self._cluster = cluster
         self._choose = choose
         self._is_ending = False
@@ -61,11 +63,14 @@ class SideLoad:
     async def _check_end(self) -> None:
         """The final checks of a subclass."""
 
-    def _connect(self, **options: Any) -> tuple[Process, AsyncClient]:
+    def _note_effect(self, queue: str, effect: str) -> None:
+        self.effects.setdefault((queue, effect), self._cluster.loop.now)
+
+    def _connect(self, user: str | None = None, **options: Any) -> tuple[Process, AsyncClient]:
         """Start a client on a new host."""
         self._hosts.append(f"{self.name}{len(self._hosts) + 1}")
         process, outside = self._cluster.add_machine(self._hosts[-1]).start()
-        url = self._cluster.url_for(self.name)
+        url = self._cluster.url_for(user or self.name)
         client = process.call(AsyncClient, url, outside=outside, encryption_keys=KEYS, **options)
         return process, client
 

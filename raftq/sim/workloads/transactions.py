@@ -63,7 +63,9 @@ class Mover(WorkloadWorker):
                     payload = payload_of(message.body).replace(ATTEMPT_SEPARATOR, "/") + MOVED
                     self.workload.ledger.attempted(to.name, payload, again=True)
                     bodies.append(payload.encode() + SEPARATOR)
-                    await tx.send(to.name, bodies[-1], key=message.key)
+                    await tx.send(
+                        to.name, bodies[-1], key=message.key, headers=message.headers or None
+                    )
                 await tx.ack(messages)
         except RaftqError as error:
             self.failed("transact", error, (TransactionAborted, *to.refusals))

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 from raftq.client.client import AsyncClient
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import QueueFull, RaftqError
+from raftq.sim.workloads.headers import draw_headers
 from raftq.sim.workloads.queues import QueuePlan
 from raftq.sim.workloads.workload import Workload
 
@@ -93,13 +94,16 @@ class WorkloadWorker:
         return f"key-{number}".encode() if number else None
 
     def delivery_options(self, plan: QueuePlan, count: int = 0) -> dict[str, Any]:
-        """Draw delivery options for the next message, or for a batch of `count`."""
-        if not plan.features:
-            return {}
+        """Draw delivery options and headers for the next message, or for a batch of `count`."""
         now = self.workload.wall_seconds
         if count:
-            return plan.batch_delivery_options(self.choose, now, count)
-        return plan.delivery_options(self.choose, now)
+            options = plan.batch_delivery_options(self.choose, now, count)
+        else:
+            options = plan.delivery_options(self.choose, now)
+        if self.workload.has_filters:
+            headers = [draw_headers(self.choose) for _ in range(count)]
+            options["headers"] = headers or draw_headers(self.choose)
+        return options
 
     # --- Operations ----------------------------------------------------------------------------
 

@@ -95,6 +95,7 @@ class Workload:
         features: tuple[str, ...] | None = None,
         limits: bool = False,
         ready_cancels: bool = False,
+        filters: bool = False,
         pace: float = 1.0,
     ) -> None:
         """`pace` stretches the workers' pauses, except while the run is behind schedule."""
@@ -105,6 +106,8 @@ class Workload:
             self.queues = with_limits(self.queues, generator(seed, "limits"))
         if ready_cancels:
             self.queues = with_ready_cancels(self.queues)
+        self.has_filters = filters
+        """Whether messages have headers, by which `FilteredSubscriber` selects."""
         self.status_calls = StatusCalls()
         if any(READY_CANCELS in plan.features for plan in self.queues):
             cluster.monitor.observers.append(self.status_calls.applied)

@@ -1,0 +1,43 @@
+"""Compares a partition's filtered subscriptions with the queue model, after each entry that publishes to it.
+
+Rules
+
+1. A new message is discarded as `filtered` exactly if the simulator's matcher does not want it.
+2. Unwanted messages count as discarded, and never in the depth or as settled. This also holds for those
+   that the state machine only counts, because it has forgotten their offsets.
+"""
+
+from raftq.queue.administration.statuses import statuses
+from raftq.queue.machine import QueueMachine
+from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
+from raftq.sim.checks.replication import ViolationError
+
+
+def check_filtered(
+    machine: QueueMachine, where: PartitionKey, model: PartitionModel, *, first_new: int
+) -> None:
+    """The entry has published the offsets from `first_new` on. Raises: ViolationError."""
+    partition, stats = machine.partition_state(*where), machine.describe(*where)
+    if partition is None or stats is None:
+        return
+    for counts in stats.subscriptions:
+        expected = model.subscriptions[counts.name]
+        if not expected.filter:
+            continue
+        subscription = partition.subscriptions[counts.name]
+        offsets = range(max(first_new, subscription.filtered_from), model.next_offset)
+        for offset, status in zip(offsets, statuses(partition, subscription, offsets), strict=True):
+            is_unwanted = offset in expected.unwanted
+            if is_unwanted != (status.reason == "filtered"):
+                kind = "an unwanted" if is_unwanted else "a wanted"
+                raise ViolationError(
+                    f"{kind} message has {status} in {counts.name}: offset {offset} of {where}"
+                )
+        unwanted = len(expected.unwanted)
+        unsettled = model.next_offset - expected.start - unwanted - expected.settled
+        held = counts.ready + counts.in_flight + counts.delayed + counts.dead
+        if held > unsettled or counts.discarded < unwanted or counts.settled != expected.settled:
+            raise ViolationError(
+                f"wrong counts: {where} has {counts}, but {unwanted} messages are unwanted "
+                f"and {expected.settled} settled"
+            )

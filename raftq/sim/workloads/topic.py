@@ -1,0 +1,240 @@
+"""The workload of a topic: two services with filters, and an operator who adds partitions and returns dead letters.
+
+The topic has no default subscription, so nobody wants some of its messages.
+
+Rules
+
+1. A returned dead letter reaches only the service that failed it, unless a client cannot list the subscriptions.
+2. A client acknowledges no other message without handing it over.
+3. In a secured cluster, a grant on its subscription is all that a service needs. It allows nothing in the other one.
+4. The queue counts exactly the messages that no filter matches.
+"""
+
+import asyncio
+import itertools
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from raftq.client.client import AsyncClient
+from raftq.client.message import BaseMessage
+from raftq.client.returning import copies_of
+from raftq.errors import AccessDenied, UnsupportedVersion
+from raftq.ids import QueueId
+from raftq.queue.config import DEFAULT_SUBSCRIPTION
+from raftq.sim.checks.coverage import FILTERS, GRANTS, GROWTH, RETURNS, TOPIC
+from raftq.sim.checks.filter_model import FAILED_IN, LASTING, is_foreign
+from raftq.sim.checks.partition_model import PartitionModel
+from raftq.sim.checks.replication import ViolationError
+from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.deployment.users import ADMIN, Grants
+from raftq.sim.environment.clock import EPOCH
+from raftq.sim.workloads.filtering import check_wanted
+from raftq.sim.workloads.headers import draw_filter, draw_headers
+from raftq.sim.workloads.side_load import SideLoad
+from raftq.sim.workloads.workload import EXPECTED
+
+_LETTERS: Final = "topic.dead"
+_PLACEHOLDER: Final = "placeholder"
+"""A queue needs a subscription. This one serves until the feature level allows filters."""
+_PARTITIONS_MAX: Final = 3
+_KEYS: Final = (None, b"a", b"b", b"c")
+_PAUSE_SECONDS: Final = 0.3
+_GROWTH_ONE_IN: Final = 3
+_LEASE_ONE_IN: Final = 4
+_TRESPASS_ONE_IN: Final = 4
+
+
+class TopicLoad(SideLoad):
+    """Each service has the name of its subscription, and so has its user. `pace` stretches the pauses."""
+
+    name = TOPIC
+    queues = (TOPIC, _LETTERS)
+
+    def __init__(self, cluster: SimCluster, choose: random.Random, *, pace: float) -> None:
+        super().__init__(cluster, choose)
+        self._pause = _PAUSE_SECONDS * pace
+        self._filters = {service: draw_filter(choose) for service in LASTING}
+        self._is_ordered = not choose.randrange(3)
+        self._numbers = itertools.count()
+        self._partitions = 1
+        self._has_placeholder = True
+        self._granted: set[str] = set()
+        self._handled: dict[str, set[tuple[int, int]]] = {}
+        """For each service that has subscribed, the partition and offset of all that it has got."""
+
+    @property
+    def grants(self) -> Grants:
+        return {service: {} for service in LASTING}
+
+    async def start(self) -> None:
+        self._process, self._operator = self._connect(ADMIN)
+        await self._process.spawn(self._create())
+        self._spawn(self._process, self._grant())
+        for turn in self._send, self._return_letters:
+            self._spawn(self._process, self._repeat(turn, self._pause))
+        for service in LASTING:
+            process, client = self._connect(service)
+            self._spawn(process, self._repeat(partial(self._serve, client, service), self._pause))
+
+    @property
+    def _models(self) -> dict[int, PartitionModel]:
+        return self._cluster.monitor.homes.partitions_of(self._queue.id)
+
+    # --- The operator --------------------------------------------------------------------------
+
+    async def _create(self) -> None:
+        await self._operator.create_queue(_LETTERS, visibility_timeout=3, delivery_limit=None)
+        self._queue = await self._operator.create_queue(
+            TOPIC,
+            partitions=self._partitions,
+            ordering="key" if self._is_ordered else "arrival",
+            dead_letter_queue=_LETTERS,
+            visibility_timeout=3,
+            delivery_limit=None,
+            audit_retention=self._choose.choice((0.0, 86_400.0)),
+        )
+        await self._operator.send(TOPIC, b"before the filters")
+        await self._operator.ack(await self._operator.receive(TOPIC, wait=1))
+        await self._operator.subscribe(TOPIC, _PLACEHOLDER, start="latest")
+        await self._operator.unsubscribe(TOPIC, DEFAULT_SUBSCRIPTION)
+
+    async def _grant(self) -> None:
+        """Try until the feature level allows it."""
+        for service in LASTING:
+            while service not in self._granted and not self._is_ending:
+                try:
+                    if self._cluster.setup.has_users:
+                        await self._operator.grant(service, "receive manage", f"{TOPIC}~{service}")
+                        self._note_effect(TOPIC, GRANTS)
+                    self._granted.add(service)
+                except (UnsupportedVersion, *EXPECTED):
+                    await asyncio.sleep(self._pause)
+
+    async def _send(self) -> None:
+        if len(self._handled) < len(LASTING):
+            return
+        if self._has_placeholder:
+            await self._operator.unsubscribe(TOPIC, _PLACEHOLDER)
+            self._has_placeholder = False
+        choose = self._choose
+        bodies = [b"%d" % next(self._numbers) for _ in range(choose.choice((1, 4, 12)))]
+        headers = [draw_headers(choose) for _ in bodies]
+        keys = choose.choices(_KEYS, k=len(bodies))
+        await self._operator.send_many(TOPIC, bodies, keys=keys, headers=headers)
+        for number, model in self._models.items():
+            if any(each.unwanted for each in model.subscriptions.values()):
+                self._note_effect(TOPIC, GROWTH if number else FILTERS)
+        can_grow = self._partitions < _PARTITIONS_MAX and not self._is_ordered
+        if can_grow and not choose.randrange(_GROWTH_ONE_IN):
+            self._partitions += 1
+            await self._operator.update_queue(TOPIC, partitions=self._partitions)
+
+    async def _return_letters(self) -> None:
+        """Do what a move task does, and note in each copy who may get it."""
+        client = self._operator
+        letters = await client.receive(_LETTERS, max_messages=5)
+        copies = await copies_of(
+            letters,
+            queue=TOPIC,
+            config=self._queue.config,
+            describe=client.describe_queue,
+            now_us=EPOCH + self._cluster.loop.now,
+        )
+        for letter in letters:
+            if (copy := copies.get(letter)) is None:
+                raise ViolationError(f"a dead letter would not return: {letter.headers}")
+            headers = copy.headers | {FAILED_IN: letter.headers["raftq-dead-subscription"]}
+            await client.send(
+                TOPIC, letter.body, key=letter.key, headers=headers, timestamp=copy.timestamp
+            )
+            await letter.ack()
+            self.counters["letters returned"] += 1
+            self._note_effect(TOPIC, RETURNS)
+
+    # --- The services --------------------------------------------------------------------------
+
+    async def _serve(self, client: AsyncClient, service: str) -> None:
+        if service in self._handled:
+            await self._consume(client, service)
+            if self._cluster.setup.has_users and not self._choose.randrange(_TRESPASS_ONE_IN):
+                await self._try_other_subscription(client, service)
+        elif service in self._granted:
+            with suppress(UnsupportedVersion):
+                await client.subscribe(TOPIC, service, filter=self._filters[service])
+                self._handled[service] = set()
+
+    async def _consume(self, client: AsyncClient, service: str) -> None:
+        count, wait = self._choose.randint(1, 6), self._choose.choice((0, 0.3))
+        if not self._choose.randrange(_LEASE_ONE_IN):
+            leases = await client.lease(TOPIC, subscription=service, max_messages=count, wait=wait)
+            self._check_received(client, service, [each.message for each in leases])
+            if leases:
+                await client.ack_leases(
+                    TOPIC, [each.handle for each in leases], subscription=service
+                )
+            return
+        messages = await client.receive(TOPIC, subscription=service, max_messages=count, wait=wait)
+        self._check_received(client, service, messages)
+        if messages and self._choose.randrange(2):
+            await client.nack(messages.pop(), reject=True)
+        if messages:
+            await client.ack(messages)
+
+    def _check_received(
+        self, client: AsyncClient, service: str, messages: Sequence[BaseMessage]
+    ) -> None:
+        check_wanted(self._filters[service], messages)
+        self._handled[service].update((each.partition, each.offset) for each in messages)
+        listing = client._router.subscription_lists.get(QueueId(self._queue.id))  # noqa: SLF001
+        is_in_doubt = listing is not None and listing.has_failed and not listing.names
+        for message in messages:
+            if is_foreign(service, message.headers) and not is_in_doubt:
+                raise ViolationError(f"{service} got another's dead letter: {message.headers}")
+
+    async def _try_other_subscription(self, client: AsyncClient, service: str) -> None:
+        [other] = [each for each in LASTING if each != service]
+        calls: list[Callable[..., Awaitable[object]]] = [
+            client.receive,
+            client.lease,
+            client.dead_letters,
+            client.redrive,
+            client.purge_dead,
+            client.unsubscribe,
+        ]
+        call = self._choose.choice(calls)
+        with suppress(AccessDenied):
+            await call(TOPIC, subscription=other)
+            raise ViolationError(f"{service} was allowed to use {other}: {call.__name__}")
+        self.counters["calls denied in other subscriptions"] += 1
+
+    # --- The final checks ----------------------------------------------------------------------
+
+    async def _check_end(self) -> None:
+        if len(self._handled) < len(LASTING):
+            return  # The upgrade came too late for any send.
+        for number, model in self._models.items():
+            for service in LASTING:
+                self._check_handled(service, number, model)
+        least = self._unmatched()
+        described = await self._process.spawn(self._operator.describe_queue(TOPIC))
+        if not least <= described.unmatched <= self._unmatched():
+            raise ViolationError(f"{least} messages are unmatched, not {described.unmatched}")
+        self.counters["unmatched messages"] = described.unmatched
+
+    def _check_handled(self, service: str, number: int, model: PartitionModel) -> None:
+        subscription = model.subscriptions[service]
+        for offset, message in subscription.messages.items():
+            if message.ended != "settled" or (number, offset) in self._handled[service]:
+                continue
+            if offset not in subscription.foreign:
+                raise ViolationError(f"{service} never got its message at {number}/{offset}")
+            self.counters["foreign letters passed over"] += 1
+
+    def _unmatched(self) -> int:
+        return sum(
+            len(set.intersection(*(model.subscriptions[each].unwanted for each in LASTING)))
+            for model in self._models.values()
+        )

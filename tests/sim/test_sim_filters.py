@@ -1,0 +1,98 @@
+"""Runs with filters reach what they are meant to judge, and the simulator's matcher is right."""
+
+import json
+import random
+
+import pytest
+
+from raftq import levels
+from raftq.filters import Exact, Matcher, encode_filter
+from raftq.queue.producing import filtering
+from raftq.sim.checks import coverage
+from raftq.sim.checks.coverage import ON_A_COPY, Pair
+from raftq.sim.checks.filter_model import WANTED_BY_ALL, wants
+from raftq.sim.crossing import WORKLOAD_TURNS, Crossing, draw_crossing, next_seed_for
+from raftq.sim.deployment.setup import Setup, draw_setup
+from raftq.sim.run import Plan, run_plan
+from raftq.sim.workloads.headers import draw_filter, draw_headers
+
+pytestmark = pytest.mark.simulation
+
+
+def short_run(action, setup, seed=1):
+    crossing = Crossing(None, action, pace=1.0, has_filters=True)
+    return run_plan(seed, Plan(1, 8, 50, faults=0, setup=setup, crossing=crossing))
+
+
+@pytest.mark.parametrize(
+    ("value", "matching", "others"),
+    [
+        ("a.*", ["a.b", "a."], ["a", "a.b.c", b"a.b"]),
+        ("a.#.c", ["a.c", "a.c.c", "a...c"], ["a.c.b", "c"]),
+        ("#", ["", "a.b"], [1]),
+        (1, [1], [True, "1"]),
+        (b"*", [b"*"], ["*", b"a"]),
+        (Exact("*"), ["*"], ["a"]),
+    ],
+)
+def test_the_model_follows_the_definition(value, matching, others):
+    stored = json.loads(encode_filter({"type": value}))
+    assert all(wants(stored, {"type": each}) for each in matching)
+    assert not any(wants(stored, {"type": each}) for each in others)
+    assert not wants(stored, {"other": matching[0]})
+
+
+def test_drawn_filters_want_about_half_of_the_messages_and_both_matchers_agree():
+    choose, matches = random.Random(1), 0
+    for _ in range(1_000):
+        given, headers = draw_filter(choose), draw_headers(choose)
+        assert wants(given, WANTED_BY_ALL)
+        assert wants(given, headers) == Matcher([encode_filter(given)]).match(headers)
+        matches += wants(given, headers)
+    assert 300 < matches < 700
+
+
+def test_a_campaign_has_filters_with_every_workload_action_and_setup():
+    seeds = [seed for seed in range(1, 201) if draw_crossing(seed).has_filters]
+    assert {draw_crossing(seed).workload for seed in seeds} == set(WORKLOAD_TURNS)
+    for action in ON_A_COPY:
+        setups = [draw_setup(seed) for seed in seeds if draw_crossing(seed).action == action]
+        assert len({(each.has_users, each.needs_upgrade) for each in setups}) == 4
+    assert next_seed_for(Pair("fair", coverage.FILTERING), 12) == 14
+
+
+def test_a_topic_waits_for_the_upgrade_and_then_has_every_effect():
+    result = short_run(None, Setup(has_users=True, level=levels.FILTERS.level - 1))
+    assert result.violations == ()
+    assert result.counters["subscribe filtered UnsupportedVersion not_applied"]
+    assert result.counters["unmatched messages"]
+    assert result.counters["foreign letters passed over"]
+    assert result.counters["calls denied in other subscriptions"]
+
+
+@pytest.mark.parametrize("action", ON_A_COPY)
+def test_a_copy_keeps_its_filters(action):
+    result = short_run(action, Setup(has_users=True))
+    assert result.violations == ()
+    assert Pair(coverage.FILTERS, action) in result.pairs
+    assert any(each.action == coverage.FILTERING for each in result.pairs)
+
+
+@pytest.mark.parametrize(
+    ("wants_all", "violation"), [(True, "has delivered the unwanted"), (False, "lacks")]
+)
+def test_a_copy_that_filters_wrongly_is_found(monkeypatch, wants_all, violation):
+    """Only the check of a copy writes this body, so no queue model sees it."""
+    masks_of = filtering.masks_of
+
+    def wrong_masks(partition, header, body):
+        if b"written" not in bytes(body):
+            return masks_of(partition, header, body)
+        subscriptions = enumerate(partition.subscriptions.values())
+        mask = sum(1 << bit for bit, each in subscriptions if wants_all or not each.filter)
+        return [mask] * header.count
+
+    monkeypatch.setattr(filtering, "masks_of", wrong_masks)
+    [found] = short_run(coverage.RESTORE, Setup()).violations
+    assert found.startswith("the backup of the copy by restore")
+    assert violation in found
