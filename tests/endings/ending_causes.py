@@ -19,6 +19,8 @@ EARLIER, SUBJECT, WITNESS = range(3)
 BODIES = (b"the earlier one", b"the subject", b"the witness")
 KEY = b"key"
 """The key of the subject and of the witness."""
+WITH_FILTER = "witnesses"
+"""The subscription that takes the place of "default", which cannot have a filter."""
 
 
 class Cause(NamedTuple):
@@ -136,6 +138,14 @@ async def cancelled_delayed(queue):
 @cause(dedup_window="1h")
 async def duplicate(queue):
     await queue.send_subject(dedup_id="earlier")
+
+
+@cause()
+async def filtered(queue):
+    await queue.client.subscribe(queue.name, WITH_FILTER, filter={"role": "witness"})
+    await queue.client.unsubscribe(queue.name, "default")
+    await queue.send_subject(headers={"role": "subject"})
+    await queue.send_witness(headers={"role": "witness"})
 
 
 @cause()

@@ -8,7 +8,7 @@ from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
 import pytest
-from ending_causes import BODIES, KEY, SUBJECT, WITNESS
+from ending_causes import BODIES, KEY, SUBJECT, WITH_FILTER, WITNESS
 from ending_scene import run_command
 
 from raftq.errors import OffsetOutOfRange
@@ -42,9 +42,16 @@ def _sources_with_it(cells):
     return YES if len(having) == len(cells) else ", ".join(having) or NO
 
 
+def _subscription(site, queue):
+    names = site.client.describe_queue(queue).subscriptions
+    return WITH_FILTER if WITH_FILTER in names else "default"
+
+
 @observer
 def consumer(site, queue):
-    messages = site.client.receive(queue, max_messages=10, wait=30)
+    messages = site.client.receive(
+        queue, subscription=_subscription(site, queue), max_messages=10, wait=30
+    )
     site.client.nack(messages, count=False)  # Other observers come later.
     return _among(each.body for each in messages)
 
@@ -69,7 +76,9 @@ def key_read(site, queue):
 
 @observer
 def status(site, queue):
-    subject, witness = site.client.message_status(queue, [(0, SUBJECT), (0, WITNESS)])
+    subject, witness = site.client.message_status(
+        queue, [(0, SUBJECT), (0, WITNESS)], subscription=_subscription(site, queue)
+    )
     assert witness.state == "ready"
     return _with_reason(subject.state, subject.reason)
 

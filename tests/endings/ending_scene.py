@@ -64,8 +64,8 @@ class Queue:
         async with raftq.AsyncClient(self._url, ledger=self._ledger) as client:
             return await client.send(self.name, BODIES[SUBJECT], key=KEY, **options)
 
-    async def send_witness(self):
-        await self._send(WITNESS, key=KEY)
+    async def send_witness(self, **options):
+        await self._send(WITNESS, key=KEY, **options)
         self._has_witness = True
 
     async def _send(self, offset, **options):
