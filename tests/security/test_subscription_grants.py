@@ -271,3 +271,14 @@ def test_a_malformed_pattern_is_refused(pattern):
 def test_a_revocation_that_would_leave_access_is_refused(held, revoked):
     with pytest.raises(InvalidArgument, match="nothing was revoked"):
         check_revocable(User("u", (Grant("receive", held),)), [Grant("receive", revoked)])
+
+
+def test_a_subscriber_creates_its_subscription_with_a_filter(world):
+    world.login().create("orders-filtered")
+    world.call(lambda it: it.subscribe("orders-filtered", "billing", filter={"to": "a"}), "receive")
+    headers = [{"to": "b"}, {"to": "a"}]
+    world.call(lambda admin: admin.send_many("orders-filtered", [b"b", b"a"], headers=headers))
+    received = world.call(
+        lambda it: it.receive("orders-filtered", subscription="billing"), "receive"
+    )
+    assert [each.body for each in received] == [b"a"]
