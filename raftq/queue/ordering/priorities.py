@@ -279,6 +279,17 @@ class PriorityQueue:
             else:
                 fifo.publish_others(start, stop)
 
+    def publish_ranges(self, ranges: list[tuple[int, int]]) -> None:
+        """`publish` for ascending ranges that do not touch, without visiting every level for each."""
+        self.publish(*ranges[0])
+        if len(ranges) == 1:
+            return
+        inner = [Span(start, stop, 0, 0, ()) for start, stop in ranges[1:-1]]
+        by_level = self._level_of.grouped(inner, len(self._fifos))
+        for fifo, spans in zip(self._fifos, by_level, strict=True):
+            fifo.requeue_all(spans)
+        self.publish(*ranges[-1])
+
     def postpone(self, start: int, stop: int) -> None:
         """Delayed messages are not tracked until `wake`."""
 

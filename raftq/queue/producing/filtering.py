@@ -14,10 +14,11 @@ from itertools import chain
 from operator import xor
 from typing import Final
 
-from raftq.batch import HEADER_BYTES, HEADERS, Batch, Buffer, Header, columns_bytes
+from raftq.batch import HEADER_BYTES, HEADERS, PRIORITIES, Batch, Buffer, Header, columns_bytes
 from raftq.endings import FILTERED
 from raftq.errors import NotInstalled, ProtocolError
 from raftq.queue.effects import Available
+from raftq.queue.ordering.priorities import PriorityQueue
 from raftq.queue.ordering.ready_queue import FifoQueue
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
@@ -27,8 +28,8 @@ KEPT_RANGES = 4_096
 _CHECKS_PER_KEPT_RANGES: Final = 4
 _RANGE_STEPS: Final = 3
 """To add one range of wanted messages to a subscription."""
-_ORDERED_RANGE_STEPS: Final = 10
-"""The same with fairness, and for each level of a queue with priorities."""
+_ORDERED_STEPS: Final = 6
+"""With fairness or priorities, a range takes this many more. Mixed priorities split ranges into messages."""
 
 
 def masks_of(partition: Partition, header: Header, body: Buffer) -> list[int]:
@@ -57,10 +58,13 @@ def work(partition: Partition, header: Header, body: Buffer, most: int) -> int:
     if error is not None:
         raise error
     ranges = sum(map(int.bit_count, map(xor, masks, masks[1:]))) // 2
-    priorities = partition.config.priorities
-    is_ordered = partition.is_fair or priorities > 1
-    range_steps = _ORDERED_RANGE_STEPS * priorities if is_ordered else _RANGE_STEPS
-    return steps + header.count + 2 * len(partition.subscriptions) + ranges * range_steps
+    if header.flags & PRIORITIES:
+        numbered = enumerate(partition.subscriptions.values())
+        filtered = sum(1 << position for position, each in numbered if each.filter)
+        steps += _ORDERED_STEPS * sum((mask & filtered).bit_count() for mask in masks)
+    elif partition.is_fair or partition.config.priorities > 1:
+        steps += _ORDERED_STEPS * ranges
+    return steps + header.count + ranges * _RANGE_STEPS
 
 
 def _encoded_headers(header: Header, body: Buffer) -> list[bytes]:
@@ -118,7 +122,7 @@ def enqueue_wanted(partition: Partition, subscription: Subscription, start: int,
         return
     wanted = subscription.finished.gaps(start, stop)
     has_delays = partition.timers.scheduled.waiting.overlaps(start, stop)
-    if type(subscription.ready_queue) is FifoQueue and not has_delays:
+    if isinstance(subscription.ready_queue, FifoQueue | PriorityQueue) and not has_delays:
         subscription.ready_queue.publish_ranges(wanted)
         return
     for part in wanted:
