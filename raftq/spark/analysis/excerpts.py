@@ -33,6 +33,7 @@ from raftq.queue.state.partition import Partition
 from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.analysis.columns import TIME, codes, is_among
 from raftq.spark.batch_arrays import BatchArrays
+from raftq.spark.headers import addressees
 from raftq.storage.batch_index import stamped
 
 EVENTS: Final = pa.schema(
@@ -50,9 +51,10 @@ MESSAGES: Final = pa.schema(
         **dict.fromkeys(("queue", "partition", "offset"), pa.int64()),
         "sent_at": TIME,
         "key": pa.binary(),
-        "task": pa.string(),
+        **dict.fromkeys(("task", "returned_to"), pa.string()),
     }
 )
+"""`returned_to` is `QUEUE~SUBSCRIPTION` for a dead letter that has returned to one subscription."""
 
 LOG: Final = "log"
 """The queue keeps its messages as a log, so it may have readers in place of consumers."""
@@ -84,7 +86,8 @@ EMPTY: Final = Excerpt(EVENTS.empty_table(), MESSAGES.empty_table())
 
 
 def of_messages(rows: pa.Table) -> Excerpt:
-    """An excerpt without events, from rows that have at least the columns of `MESSAGES`."""
+    """An excerpt without events, from rows that have the columns of `MESSAGES` up to `task`."""
+    rows = rows.append_column("returned_to", pa.nulls(len(rows)))
     return EMPTY._replace(messages=rows.select(MESSAGES.names).cast(MESSAGES))
 
 
@@ -351,5 +354,14 @@ def _message_table(sends: np.ndarray, batches: BatchArrays) -> pa.Table:
         "sent_at": batches.spread(times),
         "key": batches.keys(),
         "task": task_names(batches.bodies()),
+        "returned_to": _returned_to(batches),
     }
     return pa.table(columns, MESSAGES)
+
+
+def _returned_to(batches: BatchArrays) -> pa.Array:
+    times = batches.column("time", "<i8", "base_time")
+    names = np.full(len(times), None)
+    for row, addressee in addressees(batches.raw_headers(), times).items():
+        names[row] = f"{addressee.queue}~{addressee.subscription}"
+    return pa.array(names, pa.string())

@@ -203,7 +203,7 @@ def _periods(known: _Input, event_count: int, since: int) -> DataFrame:
         restatements=outlines.restatements_of(outlines.marks_in(marks)),
         since=since,
     )
-    return periods.frame(pairing.PERIODS).drop("task", "message_due_at", "began_at")
+    return periods.frame(pairing.PERIODS).drop("task", "message_due_at", "began_at", "is_foreign")
 
 
 def _excerpt_of_events(rows: pa.Table) -> Excerpt:

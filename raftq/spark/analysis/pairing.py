@@ -17,11 +17,12 @@ Rules:
 """
 
 from collections.abc import Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, reduce
 from typing import Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from raftq.endings import DELIVERY_LIMIT, FILTERED, REPEATED
 from raftq.past.events import HELD
@@ -53,10 +54,12 @@ PERIODS: Final = pa.schema(
         "left_at": TIME,
         "reason": pa.string(),
         **dict.fromkeys(("message_due_at", "began_at"), TIME),
+        "is_foreign": pa.bool_(),
     }
 )
 """`History.periods` describes most columns. `message_due_at` is when the message was first due, and
-`began_at` the same since its last redrive or postponement."""
+`began_at` the same since its last redrive or postponement. `is_foreign` is true for a dead letter that has
+returned to another subscription."""
 
 _IN_FLIGHT: Final = ("delivered", HELD)
 _UNACKED: Final = ("nacked", "expired", "requeued")
@@ -323,7 +326,26 @@ def periods_of(
         queue_name=queue_names(table, names),
         **{name: messages[name] for name in ("key", "sent_at", "task")},
     )
+    table = columns.with_columns(table, is_foreign=_is_foreign(table, messages["returned_to"]))
     return table.select(PERIODS.names)
+
+
+def _is_foreign(periods: pa.Table, returned_to: pa.ChunkedArray) -> np.ndarray:
+    """As for a receiver, a marker counts only in its queue, and only if its subscription is there.
+
+    A letter that has failed in a subscription is not foreign to it, because some handler has got it.
+    """
+    if returned_to.null_count == len(periods):
+        return np.zeros(len(periods), bool)
+    own = pc.binary_join_element_wise(periods["queue_name"], periods["subscription"], "~")
+    marked_queue = pc.replace_substring_regex(returned_to, "~.*", "")
+    conditions = [
+        pc.equal(marked_queue, periods["queue_name"]),
+        pc.is_in(returned_to, own.unique()),
+        pc.not_equal(returned_to, own),
+        pc.invert(pc.or_(periods["is_failed"], periods["is_retry"])),
+    ]
+    return np.asarray(reduce(pc.and_, conditions).fill_null(False), bool)
 
 
 def _message_rows(periods: pa.Table, messages: pa.Table) -> pa.Array:

@@ -11,6 +11,8 @@ Rules:
 2. A message that a consumer gives back goes on waiting, from `first_due`. That is routine with prefetching,
    and would otherwise look like failures and retries, and cut a long wait into short ones that meet the SLO.
    Only the backlog leaves out the time in the consumer's buffer, and uses `due`.
+3. A letter that has returned to another subscription does not count, because no handler gets it. A large
+   redrive would otherwise look like a burst of late messages in every subscription.
 """
 
 from typing import Final, NamedTuple
@@ -41,6 +43,9 @@ class Scope(NamedTuple):
 
 def waits_of(periods: pa.Table, scope: Scope) -> pa.Table:
     """The table `waits` for some `pairing.PERIODS`. An unknown task is ""."""
+    is_foreign = is_among(periods["is_foreign"], [True])
+    if is_foreign.any():
+        periods = periods.filter(~is_foreign)
     outcome = periods["outcome"]
     delivered = micros(periods["delivered_at"])
     ended = micros(periods["ended_at"])

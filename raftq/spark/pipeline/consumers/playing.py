@@ -22,6 +22,7 @@ from raftq.client.message import Message
 from raftq.errors import InvalidArgument
 from raftq.limits import SECOND
 from raftq.spark.client import PipelineClient, producer_id
+from raftq.spark.headers import addressees
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.consumers.figures import Tally
 from raftq.spark.pipeline.consumers.origins import Origins, Sent
@@ -184,7 +185,7 @@ class Consumers:
         self._is_resumed |= is_stored
         offsets = blocks.to_list(rows["offset"])
         repeats = blocks.to_list(rows[IS_REPEAT])
-        uninterested = self._filters[first.flow.queue].uninterested(rows)
+        uninterested = self._uninterested(first.flow.queue, rows)
         add = partial(self._add, first.flow, is_stored=is_stored)
         messages = [
             Sent(offset, 0 if is_repeat else add(offset, names))
@@ -194,6 +195,16 @@ class Consumers:
         self._noted.set()
         delays = [message.delay_us for message in messages]
         return delays if any(delays) else None
+
+    def _uninterested(self, queue: str, rows: pa.RecordBatch) -> list[frozenset[str]]:
+        """For each row, the subscriptions that filter it out, or pass it over as another's letter."""
+        uninterested = self._filters[queue].uninterested(rows)
+        names = {subscription.source.name for subscription in self._by_queue[queue]}
+        times = blocks.micros(rows["timestamp"])
+        for row, addressee in addressees(rows["raw_headers"], times).items():
+            if addressee.queue == self._target.queues[queue].name:
+                uninterested[row] |= names - {addressee.subscription}
+        return uninterested
 
     def _add(
         self, flow: Flow, offset: int, uninterested: frozenset[str], *, is_stored: bool
