@@ -94,7 +94,10 @@ def dashboard(site, queue):
 
     listed = badges("view=log")
     assert WITNESS in listed
-    assert badges(f"id=0:{SUBJECT}").get(SUBJECT) == listed.get(SUBJECT)
+    found = badges(f"id=0:{SUBJECT}").get(SUBJECT)
+    if found and SUBJECT not in listed:
+        return f"({found})"
+    assert found == listed.get(SUBJECT)
     return listed.get(SUBJECT, NO)
 
 

@@ -47,7 +47,7 @@ def masks_of(partition: Partition, header: Header, body: Buffer) -> list[int]:
 
 
 def work(partition: Partition, header: Header, body: Buffer, most: int) -> int:
-    """The steps that filtering a batch takes, or some number above `most`. A step is about a microsecond.
+    """The steps that filtering a batch takes, or some number above `most`.
 
     Raises: ProtocolError if the batch's headers cannot be read; NotInstalled.
     """

@@ -37,7 +37,7 @@ class Matches(NamedTuple):
     masks: list[int]
     """For each message, the subscriptions that want it. Undecodable headers count as none."""
     steps: int
-    """The work that it took. A step is about a microsecond."""
+    """The work that it took. A step takes up to a microsecond."""
     error: ProtocolError | None
     """Why some headers could not be decoded."""
 
