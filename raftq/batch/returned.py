@@ -9,7 +9,7 @@ copies a letter's headers to a new message would hide that message from other su
 
 from typing import Final
 
-from raftq.batch import Headers
+from raftq.batch.headers import Headers
 
 MARKER: Final = "raftq-dead-returned"
 FOREIGN: Final = "raftq-dead-foreign"
