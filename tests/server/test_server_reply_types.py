@@ -41,7 +41,8 @@ def problems(value, hint, path):
     origin, arguments = get_origin(hint), get_args(hint)
     if origin in {Annotated, NotRequired}:
         names = arguments[-1].split(", ") if isinstance(arguments[-1], str) else None
-        if names and len(value) != len(names):
+        required = [name for name in names or () if not name.endswith(" if any")]
+        if names and not len(required) <= len(value) <= len(names):
             return [f"{path} is not {names}"]
         return problems(value, arguments[0], path)
     if origin in {Union, UnionType}:
