@@ -38,9 +38,9 @@ class SubscriptionSpec(NamedTuple):
     filter: str = ""
     """The canonical text of its filter; "" is none."""
 
-    def row(self) -> list[Any]:
+    def row(self) -> tuple[Any, ...]:
         """The form to store or send. Without a filter it has the two fields that every release reads."""
-        return list(self) if self.filter else [self.name, self.expires_us]
+        return tuple(self) if self.filter else (self.name, self.expires_us)
 
 
 class Values(NamedTuple):

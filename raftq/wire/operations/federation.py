@@ -308,7 +308,10 @@ class Unsettled(TypedDict):
     discarded: list[OffsetRange]
     cancelled: list[OffsetRange]
     starts: list[Annotated[tuple[str, int], "subscription, offset"]]
-    subscriptions: list[Annotated[tuple[int, str, int], "first_unsettled, name, expires_after"]]
+    subscriptions: list[
+        Annotated[tuple[int, str, int], "first_unsettled, name, expires_after"]
+        | Annotated[tuple[int, str, int, str], "first_unsettled, name, expires_after, filter"]
+    ]
     repeated: NotRequired[list[OffsetRange]]
     recorded_from: NotRequired[int | None]
     options: NotRequired[PublishOptions]

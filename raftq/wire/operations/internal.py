@@ -1,7 +1,7 @@
 """Operations between nodes. Their requests are not validated, and unknown fields are ignored."""
 
 from collections.abc import Collection
-from typing import Annotated, Any, Literal, NotRequired, TypedDict
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 from raftq import levels
 from raftq.ids import GroupId, Index, Micros, NodeIncarnation, QueueId, ReplicaId, Term
@@ -177,7 +177,10 @@ SubscriptionGoal = Literal["create", "complete", "delete", "expire", "recover"]
 CopyState = Literal["absent", "joining", "present", "deleting"]
 CopyAction = Literal["mark", "create", "confirm", "delete", "expire"]
 _Copy = Annotated[tuple[int, CopyState, int], "partition, state, token"]
-_Spec = Annotated[tuple[Any, ...], "name, expires_after, filter if any"]
+_Spec = (
+    Annotated[tuple[str, int], "name, expires_after"]
+    | Annotated[tuple[str, int, str], "name, expires_after, filter"]
+)
 _RULE = levels.QUEUE_WIDE_SUBSCRIPTIONS
 
 
@@ -358,7 +361,10 @@ GetCopies = TypedDict(
 
 class Surveyed(TypedDict):
     copies: list[CopyRow]
-    subscriptions: list[Annotated[tuple[Any, ...], "queue, name, expires_after, filter if any"]]
+    subscriptions: list[
+        Annotated[tuple[QueueId, str, int], "queue, name, expires_after"]
+        | Annotated[tuple[QueueId, str, int, str], "queue, name, expires_after, filter"]
+    ]
 
 
 SURVEY_REPLICAS = Operation("survey_replicas", GetCopies, Surveyed, "node")
