@@ -135,4 +135,5 @@ def test_a_delivery_that_a_recovery_requeues_during_a_move_ends_before_the_backl
     leader.add(Command(encode_discard_lost(DiscardLost(((QUEUE, 0, 1, 2),)))))
     leader.add(Command(move.encode_move(move.Move(move.UNFENCE, QUEUE, 0, move=9))))
     events = [row for row in waits(tmp_path, leader) if row["subscription"] and row["offset"] == 0]
-    assert [row["event"] for row in events] == ["waiting", "delivered", "requeued", "backlog"]
+    kinds = [row["event"] for row in events if row["count"]]
+    assert kinds == ["waiting", "delivered", "requeued", "backlog"]

@@ -95,6 +95,7 @@ def unsettled(partition: Partition, start: int, shared: Shared) -> dict[str, Any
             ranges[-1][1] = max(ranges[-1][1], high)
         else:
             ranges.append([low, high])
+    rows = _subscription_rows(partition, start)
     start, level = min(start, end), shared.level
     cancelled = merge(
         _recorded(partition, CANCELLED, start), _annulled_in_log(partition, start, end)
@@ -117,9 +118,23 @@ def unsettled(partition: Partition, start: int, shared: Shared) -> dict[str, Any
         "lead": list(shared.lead),
         "holds": holds if levels.MIRROR_HOLDS.at(level) else None,
         "starts": [[each.name, each.start] for each in subscriptions],
-        "subscriptions": [[each.lowest_needed(), *each.spec.row()] for each in subscriptions],
+        "subscriptions": rows,
     }
     return page | _folded(partition, start) | _withdrawn(partition, start)
+
+
+def _subscription_rows(partition: Partition, start: int) -> list[list[Any]]:
+    """Each subscription's lowest needed offset and spec. A page that starts beyond the end has no filters.
+
+    Mirrors ask for that page. They copy no subscriptions, and those up to 0.6.0 fail on a longer row.
+    """
+    rows = []
+    for subscription in partition.subscriptions.values():
+        spec = subscription.spec
+        if start > partition.next_offset:
+            spec = spec._replace(filter="")
+        rows.append([subscription.lowest_needed(), *spec.row()])
+    return rows
 
 
 def _withdrawn(partition: Partition, start: int) -> dict[str, Any]:
