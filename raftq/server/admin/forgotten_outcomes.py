@@ -46,8 +46,8 @@ def _is_forgotten(partition: Partition, subscription: Subscription, offset: int)
     return (
         subscription.start <= offset < subscription.filtered_from
         and partition.line.skip_truncated(offset) == offset
-        and offset not in subscription.folded
-        and offset not in partition.line.removed
+        and not any(subscription.folded.covered(offset, offset + 1))
+        and not any(partition.line.removed.covered(offset, offset + 1))
         and not (partition.arrival and offset < partition.origins.since)
     )
 
