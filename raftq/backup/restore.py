@@ -127,7 +127,7 @@ async def restore(
 
 async def _check_filters(client: AsyncClient, filtered: set[str]) -> None:
     """Refuse queues with filters below their level. Their import would, but only after all queues exist."""
-    if filtered and not levels.FILTERS.at((await client.status())["feature_level"]):
+    if filtered and not levels.FILTERS.at((await client.status())["feature_level"] or 0):
         raise UnsupportedVersion(
             f"queue {min(filtered)!r} cannot be restored here, because {levels.FILTERS.requirement}; "
             "upgrade the cluster, or restore only other queues"

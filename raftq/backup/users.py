@@ -28,7 +28,7 @@ async def check_grants(cluster: ClusterRequests, saved: SavedUsers) -> None:
     """Raises: UnsupportedVersion if the cluster is too old for the grants of a user whom it lacks."""
     rule = levels.SUBSCRIPTION_GRANTS
     names = {name for name, data in saved.users.items() if _has_subscription_grant(bytes(data))}
-    if not names or rule.at((await cluster.client.status())["feature_level"]):
+    if not names or rule.at((await cluster.client.status())["feature_level"] or 0):
         return
     missing = names - {each.name for each in await cluster.client.list_users()}
     if missing:
