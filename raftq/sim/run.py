@@ -227,6 +227,13 @@ def has_ready_cancels(seed: int) -> bool:
     return generator(seed, "has ready cancels").randrange(READY_CANCELS_ONE_IN) == 0
 
 
+def _first_rule(seed: int, plan: Plan) -> levels.Rule:
+    """What the cluster supports from the start. Half of the upgrades with filters add nothing else."""
+    if plan.crossing and plan.crossing.has_filters and generator(seed, "first rule").randrange(2):
+        return levels.REMOVAL
+    return levels.FAIR_QUEUES if plan.limits else levels.BASE
+
+
 def _has_old_messages(seed: int, plan: Plan) -> bool:
     is_drawn = plan.scenario is None and plan.tuning is None and plan.faults > 0
     return plan.old_messages or (is_drawn and has_small_budgets(seed))
@@ -277,7 +284,7 @@ class _Run:
         has_drawn_moves = moving.randrange(MOVES_ONE_IN) == 0
         self._has_moves = plan.moves or (draws_all and has_drawn_moves)
         has_probes = plan.scenario is None and plan.faults > 0
-        drawn = draw_setup(seed, levels.FAIR_QUEUES if plan.limits else levels.BASE)
+        drawn = draw_setup(seed, _first_rule(seed, plan))
         is_old = _has_old_messages(seed, plan)
         nodes = plan.nodes or choose.choice((3, 3, 3, 5))
         if not plan.nodes and plan.crossing and plan.crossing.action:

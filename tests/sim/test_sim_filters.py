@@ -8,6 +8,7 @@ import pytest
 from raftq import levels
 from raftq.filters import Exact, Matcher, encode_filter
 from raftq.queue.producing import filtering
+from raftq.queue.state.subscription import Subscription
 from raftq.sim.checks import coverage
 from raftq.sim.checks.coverage import ON_A_COPY, Pair
 from raftq.sim.checks.filter_model import WANTED_BY_ALL, wants
@@ -68,6 +69,13 @@ def test_a_topic_waits_for_the_upgrade_and_then_has_every_effect():
     assert result.counters["unmatched messages"]
     assert result.counters["foreign letters passed over"]
     assert result.counters["calls denied in other subscriptions"]
+
+
+def test_filtered_ranges_that_pile_up_are_found(monkeypatch):
+    monkeypatch.setattr("raftq.sim.run.FILTERED_RANGES", (1,))
+    monkeypatch.setattr(Subscription, "forget_filtered", lambda *_, **__: None)
+    [found] = short_run(None, Setup()).violations
+    assert "filtered ranges" in found
 
 
 @pytest.mark.parametrize("action", ON_A_COPY)

@@ -5,10 +5,14 @@ Rules
 1. A new message is discarded as `filtered` exactly if the simulator's matcher does not want it.
 2. Unwanted messages count as discarded, and never in the depth or as settled. This also holds for those
    that the state machine only counts, because it has forgotten their offsets.
+3. The partition counts only the messages that some subscription still holds.
+4. A subscription remembers a fixed number of filtered ranges, and one more for each unsettled message.
 """
 
+from raftq.endings import FILTERED
 from raftq.queue.administration.statuses import statuses
 from raftq.queue.machine import QueueMachine
+from raftq.queue.producing import filtering
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
 from raftq.sim.checks.replication import ViolationError
 
@@ -20,6 +24,10 @@ def check_filtered(
     partition, stats = machine.partition_state(*where), machine.describe(*where)
     if partition is None or stats is None:
         return
+    depths = [each.ready + each.in_flight + each.delayed for each in stats.subscriptions]
+    is_joining = any(each.is_joining for each in partition.subscriptions.values())
+    if not is_joining and not max(depths) <= stats.messages <= sum(depths):
+        raise ViolationError(f"{where} counts {stats.messages} messages, with the depths {depths}")
     for counts in stats.subscriptions:
         expected = model.subscriptions[counts.name]
         if not expected.filter:
@@ -34,10 +42,15 @@ def check_filtered(
                     f"{kind} message has {status} in {counts.name}: offset {offset} of {where}"
                 )
         unwanted = len(expected.unwanted)
-        unsettled = model.next_offset - expected.start - unwanted - expected.settled
+        unsettled = expected.unsettled(model.next_offset)
         held = counts.ready + counts.in_flight + counts.delayed + counts.dead
         if held > unsettled or counts.discarded < unwanted or counts.settled != expected.settled:
             raise ViolationError(
                 f"wrong counts: {where} has {counts}, but {unwanted} messages are unwanted "
                 f"and {expected.settled} settled"
             )
+        # Ranges are forgotten only once in so many messages.
+        has_forgotten = model.next_offset - first_new >= filtering.KEPT_RANGES
+        ranges = len(subscription.discarded_ranges.get(FILTERED, ()))
+        if has_forgotten and ranges > 2 * filtering.KEPT_RANGES + expected.most_unsettled:
+            raise ViolationError(f"{counts.name} keeps {ranges} filtered ranges of {where}")

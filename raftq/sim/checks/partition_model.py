@@ -92,6 +92,12 @@ class Subscription:
         """The offsets that its filter does not match. Deduplication comes first, so none is a duplicate."""
         self.foreign: set[int] = set()
         """The dead letters that have returned for another subscription. Clients pass over them."""
+        self.most_unsettled = 0
+        """The peak of `unsettled` while the partition has had filters."""
+
+    def unsettled(self, next_offset: int) -> int:
+        """The number of wanted messages that no consumer has settled."""
+        return next_offset - self.start - len(self.unwanted) - self.settled
 
 
 def _log_time(value: int, batch: Header, now: int, lead: Lead) -> int:
@@ -282,6 +288,8 @@ class PartitionModel:
                     subscription.unwanted.add(offset)
                 elif is_foreign(name, headers):
                     subscription.foreign.add(offset)
+        for each in self.subscriptions.values():
+            each.most_unsettled = max(each.most_unsettled, each.unsettled(self.next_offset))
 
     def publish(self, batch: Header, body: Buffer, now: int, lead: Lead) -> list[tuple[int, int]]:
         """Add a batch. Return each duplicate's index in the batch, with its original's offset."""
