@@ -89,6 +89,9 @@ def check_both_are_refused(url):
             client.subscribe("orders", "billing", filter=FILTER)
         with pytest.raises(raftq.UnsupportedVersion, match="level 7"):
             client.grant("billing", ["receive"], "orders~billing")
+        client.grant("billing", ["receive"], "orders")
+        client.revoke("billing", ["receive"], "orders", keep_subscriptions=True)
+        assert raftq.User("billing") in client.list_users()
 
 
 def add_filter(client):

@@ -229,6 +229,48 @@ def test_an_sqs_service_and_its_operator_cause_no_denial(site, topic):
     assert topic.denials()
 
 
+def test_a_purge_takes_dead_letters_only_under_a_grant_on_the_subscription(site, topic):
+    before = topic.of_others()
+    for sqs, left in (site.admin_sqs, 1), (topic.sqs, 0):
+        sqs.purge_queue(QueueUrl=topic.own)
+        assert site.admin.describe_queue(topic.name).subscriptions["billing"].dead == left
+    assert topic.of_others() == before
+
+
+def test_an_sqs_queue_with_only_a_delivery_limit_leaves_letters_to_their_service(site, topic):
+    name = f"{topic.name}-sqs"
+    own = f"{name}~billing"
+    site.admin_sqs.create_queue(QueueName=name)
+    site.admin.update_queue(name, delivery_limit=1)
+    site.admin.grant(topic.name, ["receive", "manage"], own)
+    topic.sqs.create_queue(QueueName=own)
+    site.admin.send(name, b"poison")
+    for _ in range(2):
+        receive(topic.sqs, own, VisibilityTimeout=0)
+    until(lambda: site.admin.describe_queue(name).subscriptions["billing"].dead == 1)
+    topic.sqs.start_message_move_task(SourceArn=ARN + own)
+    assert bodies(receive(topic.sqs, own)) == ["poison"]
+
+
+def test_the_way_back_from_a_dead_letter_queue_names_its_grants_up_front(site, topic):
+    admin, start, dead = site.admin, topic.sqs.start_message_move_task, f"{topic.name}-dead"
+    admin.create_queue(dead)
+    admin.update_queue(topic.name, dead_letter_queue=dead)
+    until(lambda: admin.describe_queue(dead).ready == 3)
+    until(lambda: not admin.describe_queue(topic.name).subscriptions["billing"].dead)
+    with pytest.raises(ClientError, match=f"receive and manage on {dead}, and send on"):
+        start(SourceArn=ARN + topic.own)
+    admin.grant(topic.name, ["receive", "manage"], dead)
+    with refused(DENIED):
+        start(SourceArn=ARN + dead)
+    with refused(INVALID):
+        start(SourceArn=ARN + dead, DestinationArn=ARN + topic.own)
+    admin.grant(topic.name, ["send"], topic.name)
+    start(SourceArn=ARN + dead)
+    until(lambda: admin.describe_queue(dead).counts.depth == 0)
+    assert sorted(bodies(receive(topic.sqs, topic.own))) == ["one", "poison", "two"]
+
+
 def test_the_records_of_redrives_take_few_labels(site, topic):
     for number in range(8):
         site.admin.subscribe(topic.name, f"s{number}")

@@ -165,9 +165,17 @@ class UserAdministration:
                 this is the last administrator.
         """
         request = ops.REVOKE(user=user, permissions=_joined(permissions), queues=queues)
-        if keep_subscriptions:  # Older nodes refuse the field.
+        if keep_subscriptions:
             request["keep_subscriptions"] = True
-        await self._operation(request)
+        try:
+            await self._operation(request)
+        except InvalidArgument as error:
+            if not older_nodes.lacks_field(error, "keep_subscriptions"):
+                raise
+            # A cluster with such a node has no grants on subscriptions to keep.
+            await self._operation(
+                ops.REVOKE(user=user, permissions=request["permissions"], queues=queues)
+            )
 
     async def create_token(
         self, user: str | None = None, *, expires_in: Duration | None = None

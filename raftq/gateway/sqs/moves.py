@@ -24,6 +24,7 @@ from raftq.gateway.sqs.content import DEAD
 from raftq.gateway.sqs.errors import SqsError, check_range, invalid, translate
 from raftq.gateway.sqs.returning import publish_copies
 from raftq.gateway.sqs.sqs_queue import RESERVED, SqsQueue
+from raftq.security.permissions import User, names_subscription
 
 HISTORY: Final = 10
 STALE_SECONDS: Final = 30
@@ -175,6 +176,21 @@ async def _run(call: SqsCall, source: SqsQueue, task: _Task, origins: list[str])
         await _Mover(dataclasses.replace(call, client=client), source, task, origins).run()
 
 
+def _check_permissions(
+    user: User, source: str, destination: str | None, origins: list[str]
+) -> None:
+    """Raises: AccessDenied for a task that could move nothing."""
+    may_send = any(user.may("send", each) for each in ([destination] if destination else origins))
+    if not user.may("receive", source) or (destination and not may_send):
+        raise AccessDenied("a move task needs receive on its source and send on its destination")
+    # Programs with other grants expect such a task to start, and to report its failure.
+    if not may_send and any(names_subscription(each.queues) for each in user.grants):
+        raise AccessDenied(
+            f"a move task from {source} returns the letters of all subscriptions, so it needs "
+            f"send on their queue, such as {origins[0]}; a grant on a subscription is not enough"
+        )
+
+
 class _Start(RequestShape):
     source_arn: str
     destination_arn: str | None = None
@@ -194,17 +210,16 @@ async def start_message_move_task(call: SqsCall, request: _Start) -> Json:
         raise invalid("Source queue must be configured as a Dead Letter Queue.")
     destination = call.name_in_arn(request.destination_arn) if request.destination_arn else None
     if destination is not None:
+        if names_subscription(destination):
+            raise invalid(
+                "The destination cannot be a subscription. Leave out DestinationArn, and each "
+                "letter returns only to the subscription that failed it."
+            )
         target = await _resource(call, destination, "DestinationArn")
         if target.is_fifo != source.is_fifo or target.name == source.name:
             raise invalid("The destination must be another queue of the same type.")
     if call.user:
-        user = await call.client.whoami()
-        if not user.may("receive", source.name) or (
-            destination and not user.may("send", destination)
-        ):
-            raise AccessDenied(
-                "a move task needs receive on its source and send on its destination"
-            )
+        _check_permissions(await call.client.whoami(), source.name, destination, origins)
     total = (await call.client.describe_queue(source.name)).ready
     earlier, now = _tasks(source), time.time()
     number = earlier[0].number + 1 if earlier else 0

@@ -21,7 +21,7 @@ from raftq.gateway.sqs.call import Json, QueueRequest, SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, invalid, invalid_value
 from raftq.gateway.sqs.sqs_queue import RESERVED, SqsQueue
 from raftq.observability.logs import logger
-from raftq.security.permissions import User, names_subscription
+from raftq.security.permissions import User
 
 Grants = set[tuple[str, str]]
 """Users and their raftq permissions."""
@@ -202,16 +202,14 @@ async def grant(call: SqsCall, name: str, grants: Grants) -> None:
 
 
 async def revoke_except(call: SqsCall, queue: SqsQueue, kept: Grants) -> None:
-    """Revoke what the queue's policy has granted. Raises: AccessDenied."""
+    """Revoke what the queue's policy has granted, which is never a subscription. Raises: AccessDenied."""
     unneeded = _granted(call, queue.name, _all_statements(call, queue)) - kept
     users = await _users(call) if unneeded else {}
     for user, permission in sorted(unneeded):
         if user in users:
-            # No policy has granted a subscription. Older nodes have no such grants, and refuse the flag.
-            is_subscriber = any(names_subscription(each.queues) for each in users[user].grants)
             with suppress(InvalidArgument):  # A wider grant, which is not the policy's, allows it.
                 await call.client.revoke(
-                    user, [permission], queues=queue.name, keep_subscriptions=is_subscriber
+                    user, [permission], queues=queue.name, keep_subscriptions=True
                 )
 
 

@@ -24,6 +24,7 @@ from raftq.gateway.sqs import (
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, check_range, invalid, missing
 from raftq.gateway.sqs.sqs_queue import MANAGED_SSE, MAX_MESSAGE_BYTES, RESERVED, SqsQueue
+from raftq.security.permissions import User, names_subscription
 
 MAX_TAGS: Final = 50
 MAX_LABELS: Final = 64
@@ -187,6 +188,24 @@ async def purge_queue(call: SqsCall, request: QueueRequest) -> None:
     # The second pass catches leases that timed out between the first two steps.
     for purge in (call.client.purge_queue, call.client.purge_leases, call.client.purge_queue):
         call.messages += await purge(subscription.queue.name, subscription=subscription.name)
+    if await _purges_dead_letters(call, subscription):
+        call.messages += await call.client.purge_dead(
+            subscription.queue.name, subscription=subscription.name
+        )
+
+
+async def _purges_dead_letters(call: SqsCall, subscription: subscriptions.SqsSubscription) -> bool:
+    """Whether a purge includes the dead letters, for which SQS has no action of its own.
+
+    It does for a `manage` grant that names the subscription. Programs with other grants rely on a
+    purge that keeps them. Letters on their way to a dead-letter queue always stay.
+    """
+    queue = subscription.queue
+    if not call.user or not subscription.is_selected or queue.dead_letter_queue:
+        return False
+    user = await call.client.whoami()
+    grants = tuple(each for each in user.grants if names_subscription(each.queues))
+    return User(user.name, grants).may("manage", queue.name, subscription.name)
 
 
 class _GetAttributes(QueueRequest):

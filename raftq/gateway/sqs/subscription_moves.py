@@ -31,8 +31,10 @@ def is_subscription(call: SqsCall, arn: str) -> bool:
 
 
 async def start(call: SqsCall, arn: str, destination_arn: str | None, rate: int | None) -> Json:
-    source, sqs_name = await _source(call, arn), call.name_in_arn(arn)
-    if rate is not None or call.name_in_arn(destination_arn or arn) != sqs_name:
+    source = await _source(call, arn)
+    sqs_name = call.name_in_arn(arn)
+    destination = call.name_in_arn(destination_arn) if destination_arn else sqs_name
+    if rate is not None or destination != sqs_name:
         raise invalid(
             "A subscription's dead letters are redriven in place and at once; leave out "
             "DestinationArn and MaxNumberOfMessagesPerSecond."
@@ -40,7 +42,14 @@ async def start(call: SqsCall, arn: str, destination_arn: str | None, rate: int 
     started_ms = int(time.time() * 1000)
     redriven = await call.client.redrive(source.queue.name, subscription=source.name)
     if target := source.queue.dead_letter_queue:
-        call.warning = f"Letters that were forwarded to {target} need a move task from that queue."
+        advice = (
+            f"Dead letters are forwarded to {target}. A move task from that queue returns each to "
+            f"its own subscription. It needs receive and manage on {target}, and send on "
+            f"{source.queue.name}."
+        )
+        if not redriven.count:  # A completed task would suggest that no letter is left.
+            raise invalid(advice)
+        call.warning = advice
     try:
         await _store(call, source, _Record(started_ms, redriven.count))
     except RaftqError:
