@@ -8,9 +8,11 @@ Rules:
    compact ASCII JSON with sorted names. Each name has a list of distinct values, sorted by their JSON.
 4. Replicas match when they apply a publish. So these rules and the limits are frozen like a format: a change
    would replay an old log to another state.
+5. An SQS attribute of the type `String.Array` also matches if one of its strings does, as in SNS.
 """
 
 import json
+import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
@@ -38,6 +40,14 @@ _STATES_PER_STEP: Final = 2_048
 """A word costs one more step for each this many states of the automaton."""
 _INTEGERS: Final = range(-1 << 64, 1 << 64)
 _to_json: Final = json.JSONEncoder(separators=(",", ":"), sort_keys=True).encode
+
+_SQS_TYPE_PREFIX: Final = "aws.type."
+_SQS_ARRAY: Final = "String.Array"
+_ARRAY_CHARACTERS_PER_STEP: Final = 8
+_JSON_STRING: Final = r'"[^"\\]*(?:\\.[^"\\]*)*"'
+_BETWEEN_STRINGS: Final = r'[^"\[{]*'
+_FLAT_ARRAY: Final = re.compile(rf"\s*\[{_BETWEEN_STRINGS}(?:{_JSON_STRING}{_BETWEEN_STRINGS})*")
+_parse_array: Final = json.JSONDecoder(parse_int=float).decode
 
 
 class Exact(str):
@@ -191,6 +201,19 @@ def _has_wildcard(text: str) -> bool:
     return _ONE_WORD in words or _ANY_WORDS in words
 
 
+def _strings_in(array: str) -> list[str]:
+    """The strings of a flat JSON array. Other text has none.
+
+    It parses no nesting and no integers, because Python's limits on those can differ between replicas.
+    """
+    if not _FLAT_ARRAY.fullmatch(array):
+        return []
+    try:
+        return [each for each in _parse_array(array) if isinstance(each, str)]
+    except ValueError:
+        return []
+
+
 def pattern_states(texts: Iterable[str]) -> int:
     """What `MAX_PATTERN_STATES` limits, for the filters of one queue."""
     patterns = {
@@ -275,6 +298,18 @@ class _HeaderTest:
                 self.by_value[key] = self.by_value.get(key, 0) | bit
         self.automaton = _Automaton(patterns) if patterns else None
 
+    def match_array(self, array: str, most: int) -> tuple[int, int]:
+        """The filters that want one of its strings, and the steps; see `Matcher.match_counting`."""
+        filters = 0
+        steps = 2 + len(array) // _ARRAY_CHARACTERS_PER_STEP
+        for text in dict.fromkeys(_strings_in(array)):
+            filters |= self.by_value.get((str, text), 0)
+            if self.automaton is not None:
+                by_pattern, taken = self.automaton.match(text, most - steps)
+                filters |= by_pattern
+                steps += taken
+        return filters, steps
+
 
 class Matcher:
     """Matches headers against many filters at once. In a *mask*, bit i stands for filter i.
@@ -297,8 +332,8 @@ class Matcher:
         self._tests = {name: _HeaderTest(values) for name, values in wanted.items()}
 
     def reads(self, name: str) -> bool:
-        """Whether any filter names this header."""
-        return name in self._tests
+        """Whether this header's value can change a match."""
+        return name in self._tests or name.removeprefix(_SQS_TYPE_PREFIX) in self._tests
 
     def match(self, headers: Mapping[str, FilterValue]) -> int:
         """The mask of the filters that match."""
@@ -321,6 +356,10 @@ class Matcher:
             if test.automaton is not None and isinstance(value, str):
                 by_pattern, taken = test.automaton.match(value, most - steps)
                 passed |= by_pattern
+                steps += taken
+            if isinstance(value, str) and headers.get(_SQS_TYPE_PREFIX + name) == _SQS_ARRAY:
+                by_element, taken = test.match_array(value, most - steps)
+                passed |= by_element
                 steps += taken
             for count in range(MAX_FILTER_HEADERS if passed else 0):
                 lacking[count] |= lacking[count + 1] & passed

@@ -128,7 +128,7 @@ class Mending:
             queue=queue,
             config=config,
             describe=self.client.describe_queue,
-            now_us=self.client._times.now(),  # noqa: SLF001 - the clock that stamps its other sends.
+            clock=self.client._times.now,  # noqa: SLF001 - the clock that stamps its other sends.
         )
         sent = [job for job in jobs if job.held.message in copies]
         messages = [job.held.message for job in sent]

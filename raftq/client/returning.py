@@ -40,12 +40,14 @@ async def copies_of(
     queue: str,
     config: Mapping[str, object],
     describe: Describe,
-    now_us: int,
+    clock: Callable[[], int],
 ) -> dict[BaseMessage, Copy]:
     """The copies to send to `queue`, by letter and in order. Letters without one are only removed."""
     existing = None
     if any(_subscription_of(letter, queue) for letter in letters):
         existing = await _subscriptions(describe, queue)
+    # A time from before that wait could be late in a queue that is ordered by timestamp.
+    now_us = clock()
     copies = {}
     for letter in letters:
         subscription = _subscription_of(letter, queue)

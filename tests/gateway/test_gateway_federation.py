@@ -4,7 +4,7 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
-from gateway_support import Site, attributes_of, create, delete, failures, receive, send
+from gateway_support import Site, attributes_of, create, delete, failures, receive, send, until
 
 import raftq
 from raftq.client.producing.outgoing import OutgoingBatch
@@ -80,6 +80,28 @@ def test_a_federated_subscription_with_requeues_and_a_partly_failed_batch(tmp_pa
         assert failures(reply) == {"0": "InvalidParameterValue"}
         [good] = receive(sqs, billing)
         assert good["MessageId"] == reply["Successful"][0]["MessageId"]
+
+
+def test_a_move_task_returns_the_letters_of_all_parts_to_their_subscription(tmp_path):
+    with (
+        closing(Site(tmp_path / "b")) as b,
+        closing(Site(tmp_path / "a")) as a,
+        raftq.FederatedClient(a.url) as client,
+    ):
+        client.add_cluster("a", a.url)
+        client.add_cluster("b", b.url)
+        client.create_queue("dead", clusters=["a", "b"])
+        client.create_queue("split", clusters=["a", "b"], dead_letter_queue="dead")
+        sqs = a.sqs(a.gateway(federation=True))
+        mail = create(sqs, "split~mail")
+        send(sqs, "split", *"abcd")
+        client.ack(client.receive("split", max_messages=4))
+        client.nack(client.receive("split", subscription="mail", max_messages=4), reject=True)
+        until(lambda: client.describe_queue("dead").depth == 4)
+        sqs.start_message_move_task(SourceArn=attributes_of(sqs, "dead")["QueueArn"])
+        until(lambda: client.describe_queue("dead").depth == 0)
+        assert not client.receive("split")
+        assert sorted(each["Body"] for each in receive(sqs, mail)) == list("abcd")
 
 
 def test_a_stalled_cluster_holds_up_no_send_to_another(tmp_path, monkeypatch):

@@ -120,6 +120,26 @@ def test_a_waiting_consumer_gets_the_rest_in_order_and_tracks_no_letter(prefetch
     run(scenario)
 
 
+def test_a_slow_description_does_not_make_a_copy_late(monkeypatch):
+    async def scenario(gateway):
+        client = await topic(gateway, ordering="timestamp", reorder_window=0.2)
+        await client.send("q", encode(Call(task="a", id="0" * 32)))
+        await client.nack(await client.receive("q", wait=5), reject=True)
+        describe = client.describe_queue
+
+        async def describe_amid_traffic(*arguments, **options):
+            await client.send("q", b"")
+            await asyncio.sleep(0.8)
+            return await describe(*arguments, **options)
+
+        monkeypatch.setattr(client, "describe_queue", describe_amid_traffic)
+        assert await retry(client) == 1
+        await asyncio.sleep(3)
+        assert sum(bool(each.body) for each in await take(client)) == 1
+
+    run(scenario)
+
+
 def test_a_long_poll_keeps_its_deadline():
     async def scenario(gateway):
         client = await topic(gateway)
@@ -151,6 +171,7 @@ def test_a_letter_between_two_messages_of_its_key_does_not_let_the_second_overta
     ("subscription", "other", "options"),
     [
         ("default", "mail", FIFO),
+        ("default", "mail", FIFO | {"delivery_limit": 1}),
         ("mail", "default", FIFO | {"delivery_limit": 1}),
         ("mail", "default", {"semantics": "sqs", "delivery_limit": 1}),
     ],
@@ -211,7 +232,11 @@ def test_only_a_copy_for_one_of_several_subscriptions_of_its_origin_is_marked():
 
         async def names(queue, **config):
             copies = await copies_of(
-                [letter], queue=queue, config=config, describe=client.describe_queue, now_us=TIME_US
+                [letter],
+                queue=queue,
+                config=config,
+                describe=client.describe_queue,
+                clock=lambda: TIME_US,
             )
             return list(copies[letter].headers)
 

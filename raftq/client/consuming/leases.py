@@ -11,7 +11,13 @@ from zlib import crc32
 
 from raftq.client import tracing
 from raftq.client.compat.older_nodes import lacks_field
-from raftq.client.consuming.receive import WATCH_SECONDS_MAX, Receiver, check_receive
+from raftq.client.consuming.foreign import existing_subscriptions
+from raftq.client.consuming.receive import (
+    GROUP_RETRY_SECONDS,
+    WATCH_SECONDS_MAX,
+    Receiver,
+    check_receive,
+)
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import BaseMessage
 from raftq.client.options import duration_us, text_bytes
@@ -65,7 +71,7 @@ class _LeaseReceiver(Receiver[BaseMessage]):
        with the same group. A reply with other messages too is kept for that retry (`KeptLeases`).
     3. An ordered queue refuses an ack after the timeout, so with a timeout of 0 a letter would block its
        key. The call then *holds* its leases: it asks for a real timeout, and ends the wanted ones itself.
-       Where letters are likely it holds from the start, because one timeout can dead-letter them.
+       Where letters can return, it holds from the start, because one timeout can dead-letter them.
     """
 
     def __init__(
@@ -76,11 +82,7 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         self._is_repeatable = is_repeatable
         self._last_reply: ops.Leased | None = None
         self._needs_hold = visibility == 0 and self._info.is_by_key
-        self._is_holding = (
-            self._needs_hold
-            and self._subscription != DEFAULT_SUBSCRIPTION
-            and bool(self._info.config.get("dead_letter_queue"))
-        )
+        self._is_holding = False
         self._rows: dict[tuple[int, int], tuple[bytes, int]] = {}
         self._served: set[GroupId] = set()
         # A retry starts at the same group as the first request.
@@ -100,6 +102,8 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         deadline: RetryDeadline,
         **how: Any,
     ) -> list[BaseMessage]:
+        if self._needs_hold and not self._is_holding:
+            self._is_holding = await self._expects_letters(deadline)
         request = self._request_to(group)
         reserve_seconds = deadline.left() / 2
         while True:
@@ -122,6 +126,15 @@ class _LeaseReceiver(Receiver[BaseMessage]):
                 self._keep_reply(request)
             if found or deadline.holds_messages or deadline.left() <= reserve_seconds:
                 return found
+
+    async def _expects_letters(self, deadline: RetryDeadline) -> bool:
+        """Whether the queue has a dead-letter queue and, probably, another subscription."""
+        if not self._info.config.get("dead_letter_queue"):
+            return False
+        if self._subscription != DEFAULT_SUBSCRIPTION:
+            return True
+        seconds = min(deadline.left() / 2, GROUP_RETRY_SECONDS)
+        return len(await existing_subscriptions(self._router, self._info, (), seconds)) > 1
 
     def _request_to(self, group: GroupId) -> LeaseRequest:
         request_id = self._request_id

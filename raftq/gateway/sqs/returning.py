@@ -25,7 +25,7 @@ async def publish_copies(
         queue=target.name,
         config=target.config,
         describe=call.client.describe_queue,
-        now_us=time.time_ns() // 1_000,
+        clock=lambda: time.time_ns() // 1_000,
     )
     if not copies:
         return

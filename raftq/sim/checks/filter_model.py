@@ -3,6 +3,7 @@
 It follows the definition word by word. It shares no code with `raftq.filters`, and so none of its bugs.
 """
 
+import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -22,7 +23,7 @@ ValuesByHeader = Mapping[str, Sequence[Any]]
 def wants(values_by_header: ValuesByHeader, headers: Mapping[str, object]) -> bool:
     """Whether every header that the filter names matches one of its values."""
     return all(
-        name in headers and any(_value_matches(value, headers[name]) for value in values)
+        any(_value_matches(value, found) for found in _offered(name, headers) for value in values)
         for name, values in values_by_header.items()
     )
 
@@ -30,6 +31,22 @@ def wants(values_by_header: ValuesByHeader, headers: Mapping[str, object]) -> bo
 def is_foreign(subscription: str, headers: Mapping[str, object]) -> bool:
     """Whether the message is a dead letter that has returned for another subscription."""
     return headers.get(FAILED_IN, subscription) != subscription
+
+
+def _offered(name: str, headers: Mapping[str, object]) -> list[object]:
+    """The header's value if it has one, and its strings if it is a flat SQS array."""
+    if name not in headers:
+        return []
+    value = headers[name]
+    if headers.get(f"aws.type.{name}") != "String.Array" or not isinstance(value, str):
+        return [value]
+    try:
+        items = json.loads(value, parse_int=float)
+    except (ValueError, RecursionError):
+        return [value]
+    if not isinstance(items, list) or any(isinstance(each, list | dict) for each in items):
+        return [value]
+    return [value, *(each for each in items if isinstance(each, str))]
 
 
 def _value_matches(wanted: object, found: object) -> bool:

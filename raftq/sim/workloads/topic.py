@@ -141,7 +141,7 @@ class TopicLoad(SideLoad):
             queue=TOPIC,
             config=self._queue.config,
             describe=client.describe_queue,
-            now_us=EPOCH + self._cluster.loop.now,
+            clock=lambda: EPOCH + self._cluster.loop.now,
         )
         for letter in letters:
             if (copy := copies.get(letter)) is None:
