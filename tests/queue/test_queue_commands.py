@@ -45,6 +45,7 @@ from raftq.queue.commands.retention import (
 from raftq.queue.commands.sweep import Sweep, encode_sweep
 from raftq.queue.commands.tenant import Tenant, encode_open_as
 from raftq.queue.config import QueueConfig
+from raftq.queue_options import SubscriptionSpec
 
 GOLDEN = Path(__file__).parent.parent / "golden" / "queue"
 WHERE = {"queue": 7, "partition": 3, "subscription": "billing"}
@@ -89,9 +90,11 @@ REMOVAL = removal.RemoveMessages(7, 3, 2, "key_deleted", 4, 2**40, 2**41, ((5, 9
 HEADERS = {
     "tick": commands.encode_tick(),
     "configure": commands.encode_configure(7, 3, 2**33, LIMITED),
-    "add_partition": commands.core.encode_add_partition(7, 3, 2, LIMITED, {"a": 0, "b": 9}),
+    "add_partition": commands.core.encode_add_partition(
+        7, 3, 2, LIMITED, [SubscriptionSpec("a"), SubscriptionSpec("b", 9)]
+    ),
     "restart_partition": encode_restart_partition(
-        4, commands.core.encode_add_partition(7, 3, 2, LIMITED, {"a": 0})
+        4, commands.core.encode_add_partition(7, 3, 2, LIMITED, [SubscriptionSpec("a")])
     ),
     "drop": commands.encode_drop(7, 3, force=True),
     "subscribe_earliest": commands.encode_subscribe(BY, **WHERE),
@@ -127,6 +130,9 @@ HEADERS = {
     "discard_lost": encode_discard_lost(DiscardLost(((2, 1, 5, 9),))),
     "remove_messages": removal.encode_remove_messages(*REMOVAL),
     "forget_keys": removal.encode_forget_keys(7, 3, 2, [(2**63, 2**40), (5, 6)]),
+    "subscribe_filtered": commands.encode_subscribe(
+        BY, queue=7, partition=3, subscription="a", start="latest", filter='{"h":[1]}'
+    ),
     "set_erasure": removal.encode_set_erasure(2**40),
     "clean_up": encode_clean_up(CleanUp(((2, 9),))),
     "release_history": encode_release_history(RELEASE),
@@ -148,10 +154,12 @@ HEADERS = {
 }
 MEANINGS = {
     "tick": commands.Tick(),
-    "add_partition": commands.Configure(7, 3, 2, LIMITED, False, (("a", 0), ("b", 9))),
+    "add_partition": commands.Configure(
+        7, 3, 2, LIMITED, False, (SubscriptionSpec("a"), SubscriptionSpec("b", 9))
+    ),
     "configure": commands.Configure(7, 3, 2**33, LIMITED),
     "restart_partition": RestartPartition(
-        4, commands.Configure(7, 3, 2, LIMITED, False, (("a", 0),))
+        4, commands.Configure(7, 3, 2, LIMITED, False, (SubscriptionSpec("a"),))
     ),
     "drop": commands.Drop(7, 3, force=True),
     "subscribe_earliest": commands.Subscribe(By(*BY), 7, 3, "billing", "earliest"),
@@ -185,6 +193,7 @@ MEANINGS = {
     "discard_lost": DiscardLost(((2, 1, 5, 9),)),
     "remove_messages": REMOVAL,
     "forget_keys": removal.ForgetKeys(7, 3, 2, ((2**63, 2**40), (5, 6))),
+    "subscribe_filtered": commands.Subscribe(BY, 7, 3, "a", "latest", 0, '{"h":[1]}'),
     "set_erasure": removal.SetErasure(2**40),
     "clean_up": CleanUp(((2, 9),)),
     "release_history": RELEASE,

@@ -7,7 +7,7 @@ from queue_filtered import by_type, partition_of, send, standings, subscribe, to
 from queue_world import QUEUE, Client, World, all_bytes, copy_of, offsets
 
 from raftq.batch import EncodedHeaders, encode, encode_stamp
-from raftq.errors import Busy, InvalidArgument, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument, ProtocolError, UnsupportedVersion
 from raftq.filters import encode_filter
 from raftq.machine import Bound
 from raftq.queue import commands
@@ -64,7 +64,7 @@ def test_a_refused_filter_changes_nothing(name, options, text):
     world = topic(by_type("a") | {"all": None})
     before = all_bytes(world.machine)
     reply = subscribe(world, name, {"type": "z"}, **options)
-    assert isinstance(reply, InvalidArgument)
+    assert isinstance(reply, ProtocolError if "filter" in options else InvalidArgument)
     assert text in str(reply)
     assert all_bytes(world.machine) == before
 

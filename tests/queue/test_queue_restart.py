@@ -14,10 +14,13 @@ from raftq.queue.commands.core import encode_add_partition
 from raftq.queue.commands.restart import encode_restart_partition
 from raftq.queue.config import QueueConfig
 from raftq.queue.machine import QueueMachine
+from raftq.queue_options import SubscriptionSpec
 
 
 def opening(generation, **options):
-    header = encode_add_partition(QUEUE, 0, 1, QueueConfig.from_user(options), {"default": 0})
+    header = encode_add_partition(
+        QUEUE, 0, 1, QueueConfig.from_user(options), [SubscriptionSpec("default")]
+    )
     return encode_restart_partition(generation, header) if generation else header
 
 

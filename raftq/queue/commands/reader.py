@@ -252,7 +252,7 @@ def _read_subscribe(header: bytes) -> core.Subscribe:
     )
     text = ""
     if header[0] == layout.SUBSCRIBE_FILTERED:
-        text = check_filter_text(str(header[end:], "latin-1"))
+        text = _filter_text(str(header[end:], "latin-1"))
     else:
         check_end(header, end)
     if not 0 <= expires <= RETENTION_MICROS_MAX:
@@ -262,6 +262,13 @@ def _read_subscribe(header: bytes) -> core.Subscribe:
     start = (core.EARLIEST, core.LATEST, offset)[origin]
     name = check_subscription_name(name)
     return core.Subscribe(by, QueueId(queue), Partition(partition), name, start, expires, text)
+
+
+def _filter_text(text: str) -> str:
+    try:
+        return check_filter_text(text)
+    except InvalidArgument as error:
+        raise ProtocolError(f"a command has a malformed filter: {error}") from error
 
 
 def _read_cancel(header: bytes) -> Cancel:
@@ -366,7 +373,7 @@ def _spec(name: str, settings: int | tuple[int, str]) -> SubscriptionSpec:
     if isinstance(settings, int):
         return SubscriptionSpec(name, settings)
     expires_us, text = settings
-    return SubscriptionSpec(name, expires_us, check_filter_text(text))
+    return SubscriptionSpec(name, expires_us, _filter_text(text))
 
 
 def _read_restart_partition(header: bytes) -> RestartPartition:
