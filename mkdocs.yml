@@ -8,6 +8,8 @@ theme:
   name: readthedocs
   highlightjs: false # Nothing is fetched from other hosts.
   include_homepage_in_sidebar: true
+extra_css:
+  - site.css
 plugins:
   - search
 validation:
@@ -63,11 +65,13 @@ nav:
       - Recurring jobs: guide/recurring.md
       - Fair queues and delivery limits: guide/fair-queues.md
       - Process messages exactly once: guide/exactly-once.md
+      - Connect, fork and close: guide/clients.md
+      - Trace messages: guide/tracing.md
+  - Use logs:
       - Use raftq as a log: guide/log.md
       - Keep the newest values of each key: guide/compaction.md
       - Append with a condition: guide/appends.md
-      - Connect, fork and close: guide/clients.md
-      - Trace messages: guide/tracing.md
+  - Protect:
       - Users and permissions: guide/security.md
       - Secure a running cluster: guide/secure-running.md
       - Encrypt messages: guide/encryption.md
@@ -96,6 +100,10 @@ nav:
       - Monitor a cluster: operating/monitoring.md
       - Dashboard: operating/dashboard.md
       - Why is my queue not moving?: operating/why-is-my-queue-not-moving.md
+      - Grow and shrink a cluster: operating/scaling.md
+      - Plan capacity and disk space: operating/capacity.md
+      - Share a cluster between tenants: operating/tenants.md
+  - Back up and recover:
       - Handle failures: operating/losses.md
       - Replace a node: operating/replace-node.md
       - Recover from quorum loss: operating/recover.md
@@ -105,9 +113,7 @@ nav:
       - Audit a log archive: operating/audit-archive.md
       - A standby site: operating/standby.md
       - Switch between sites: operating/switch-sites.md
-      - Grow and shrink a cluster: operating/scaling.md
-      - Plan capacity and disk space: operating/capacity.md
-      - Share a cluster between tenants: operating/tenants.md
+  - Federate:
       - Use several clusters: operating/federation.md
       - Mirror a queue: operating/mirror.md
       - Shard a federation's registry: operating/shards.md
@@ -124,7 +130,9 @@ nav:
       - See a message's history: guide/history.md
       - Analyze waits and failures: guide/analyze.md
       - Report on a month every night: guide/analyze-tables.md
-      - Export and replay: guide/replay.md
+      - Export messages: guide/export.md
+      - Replay messages: guide/replay.md
+      - Try other numbers of workers: guide/replay-consumers.md
   - Evaluate:
       - Coming from another broker: guide/peers.md
       - Switch to raftq: guide/switching.md
