@@ -10,6 +10,8 @@ theme:
   include_homepage_in_sidebar: true
 extra_css:
   - site.css
+hooks:
+  - tools/site_hooks.py
 plugins:
   - search
 validation:
@@ -130,6 +132,7 @@ nav:
       - See a message's history: guide/history.md
       - Analyze waits and failures: guide/analyze.md
       - Report on a month every night: guide/analyze-tables.md
+      - Query the logs with Spark: guide/query-logs.md
       - Export messages: guide/export.md
       - Replay messages: guide/replay.md
       - Try other numbers of workers: guide/replay-consumers.md
