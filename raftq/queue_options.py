@@ -12,6 +12,7 @@ Rules:
 3. Labels are not in the table. Each is stored as one more key, and every copy keeps them.
 """
 
+from base64 import b64decode
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Literal, NamedTuple
@@ -319,6 +320,14 @@ def options_of(config: Mapping[str, Any]) -> dict[str, Any]:
         else:
             options[name] = value
     return options
+
+
+def filter_bits(config: Mapping[str, Any]) -> int:
+    """The bits of `FILTERS_LABEL`, which is a Bloom filter of the names that have had a filter."""
+    try:
+        return int.from_bytes(b64decode(config.get(FILTERS_KEY, "")))
+    except ValueError:
+        return 0  # A user has written something else under this name.
 
 
 def exported_options(config: Mapping[str, Any]) -> dict[str, Any]:

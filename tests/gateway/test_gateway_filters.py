@@ -114,6 +114,7 @@ def test_commands_create_check_and_show_a_filter(site, name):
     described = command(site, "queue", "describe", name)
     assert "order.*.paid" in described
     assert "raftq:filters" not in described
+    assert "'default'" not in described
     assert "1 message matched no subscription" in described
     found = json.loads(command(site, "queue", "describe", *billing, "--json"))
     assert (found["filter"], found["unmatched"], found["depth"]) == (PAID, 1, 0)

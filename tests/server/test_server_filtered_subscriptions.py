@@ -17,6 +17,7 @@ from raftq.errors import (
     RaftqError,
     UnsupportedVersion,
 )
+from raftq.federation.mirrors.following import follow
 from raftq.limits import LOG_LEVEL
 from raftq.queue.producing import admit, filter_admission, filtering
 from raftq.queue_options import FILTERS_KEY
@@ -393,4 +394,50 @@ def test_the_full_batches_of_older_clients_are_admitted(world, monkeypatch):
         assert (await client.describe_queue("q", subscription="billing")).depth == count // 2
 
     monkeypatch.setattr(outgoing, "FILTERED_BATCH_MESSAGES", outgoing.BATCH_MESSAGES)
+    world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("was_idle", [True, False])
+def test_a_producer_from_before_the_filter_sends_smaller_batches(world, monkeypatch, was_idle):
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.send("q", b"")
+        # This bypasses the client's cache, as the subscription of another client does.
+        await client._call(
+            ops.SUBSCRIBE(name="q", subscription="billing", start="latest", filter='{"a": 1}')
+        )
+        if was_idle:
+            await asyncio.sleep(5)
+        else:
+            with pytest.raises(MessageTooLarge):
+                await send_mixed(client)
+        assert len(await send_mixed(client)) == len(KEYS)
+
+    monkeypatch.setattr(filter_admission, "MAX_FILTER_STEPS", 50)
+    monkeypatch.setattr(outgoing, "FILTERED_BATCH_MESSAGES", 4)
+    world.carry_out(scenario)
+
+
+@pytest.mark.soak
+def test_the_most_filters_that_each_want_every_other_message_refuse_no_batch(world):
+    async def scenario(client):
+        await client.create_queue("q")
+        for number in range(255):
+            await client.subscribe("q", f"s{number}", filter=PAID)
+        assert len(await client.send_many("q", [b""] * 1024, headers=HEADERS[:2] * 512)) == 1024
+
+    world.carry_out(scenario)
+
+
+def test_a_mirror_does_not_keep_updating_a_target_with_filters_of_its_own(world):
+    async def scenario(client):
+        client.current_queue = lambda name: client._router.queue(name, 5, refresh=True)
+        await create_topic(client)
+        source = filter_label.with_name({}, "shipping")
+        target = await follow(client, await client.current_queue("q"), source)
+        assert filter_label.has_name(target.config, "shipping")
+        client.update_queue = lambda *_, **changes: pytest.fail(f"it changes {changes}")
+        for config in source, {}:
+            assert await follow(client, target, config) is target
+
     world.carry_out(scenario)

@@ -175,14 +175,7 @@ def describe(
         )
     if found.config.get("paused"):
         print_text(f"{found.name} is paused; to deliver again: raftq queue resume {found.name}")
-    counts = found.counts
-    dropped = "filtered out or discarded" if found.filter else "discarded"
-    print_text(
-        f"{found.name}: {found.depth} unacknowledged for {found.subscription!r} "
-        f"({counts.ready} ready, {counts.in_flight} in flight, {counts.delayed} delayed), "
-        f"{counts.settled} settled, {counts.dead} dead, {counts.discarded} {dropped}"
-    )
-    _show_subscription_status(found.outlook)
+    _show_counts(found)
     if target := found.config.get("dead_letter_queue"):
         print_text(f"  forwarded dead letters are counted in `raftq queue describe {target}`")
     for other, its in sorted(found.subscriptions.items()):
@@ -218,6 +211,21 @@ def describe(
             for p in found.partitions
         ],
     )
+
+
+def _show_counts(found: QueueDescription) -> None:
+    if found.subscriptions and found.subscription not in found.subscriptions:
+        subscriptions = counted(len(found.subscriptions), "subscription")
+        print_text(f"{found.name}: {subscriptions}; choose one with --subscription for details")
+        return
+    counts = found.counts
+    dropped = "filtered out or discarded" if found.filter else "discarded"
+    print_text(
+        f"{found.name}: {found.depth} unacknowledged for {found.subscription!r} "
+        f"({counts.ready} ready, {counts.in_flight} in flight, {counts.delayed} delayed), "
+        f"{counts.settled} settled, {counts.dead} dead, {counts.discarded} {dropped}"
+    )
+    _show_subscription_status(found.outlook)
 
 
 def _show_erasure(queue: QueueDescription) -> None:

@@ -12,7 +12,7 @@ from raftq.client.options import NOTHING, PLAIN, Extras, Shared
 from raftq.errors import RaftqError
 from raftq.ids import ClusterId, Offset, Partition, ProducerId, QueueId
 from raftq.limits import MAX_BATCH_MESSAGES
-from raftq.queue_options import FILTERS_KEY
+from raftq.queue_options import FILTERS_KEY, filter_bits
 from raftq.wire.requests import Published
 
 BATCH_BYTES: Final = 256 * 1024
@@ -24,6 +24,9 @@ BATCH_MESSAGES: Final = min(MAX_BATCH_MESSAGES, 16_384)
 
 FILTERED_BATCH_MESSAGES: Final = 1_024
 """In a queue with filters each message takes work, and a node matches a batch without a pause."""
+
+_MANY_FILTERS_BITS: Final = 640
+"""About 120 names set this many bits in the queue's label. Their queue gets batches of half the size."""
 
 BATCH_SHARE: Final = 4
 """A batch takes at most a quarter of a partition's limit. It is admitted whole or not at all, so a
@@ -41,16 +44,24 @@ class Full(NamedTuple):
 DEFAULT_LIMITS: Final = Full()
 
 
-def full_at(config: Mapping[str, Any], partitions: int) -> Full:
-    """Return the batch limits for a queue with this configuration."""
+def full_at(config: Mapping[str, Any], partitions: int, *, may_filter: bool = False) -> Full:
+    """Return the batch limits for a queue with this configuration.
+
+    `may_filter` says that the queue may have gained a filter since.
+    """
 
     def bound(limit: int | None, usual: int) -> int:
         return min(max(limit // partitions // BATCH_SHARE, 1), usual) if limit else usual
 
     messages = DEFAULT_LIMITS.messages
     if FILTERS_KEY in config:
-        # Each priority adds to the work of a message.
-        messages = min(messages, FILTERED_BATCH_MESSAGES // (config.get("priorities") or 1))
+        # Each priority and each filter adds to the work of a message.
+        divisor = config.get("priorities") or 1
+        if filter_bits(config).bit_count() > _MANY_FILTERS_BITS:
+            divisor *= 2
+        messages = min(messages, FILTERED_BATCH_MESSAGES // divisor)
+    elif may_filter:
+        messages = min(messages, FILTERED_BATCH_MESSAGES)
     return Full(
         bound(config.get("max_bytes"), DEFAULT_LIMITS.size),
         bound(config.get("max_messages"), messages),

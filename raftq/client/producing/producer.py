@@ -42,7 +42,7 @@ from raftq.client.producing.identity import Identity
 from raftq.client.producing.lifetimes import warn_if_any_never_due, warn_if_never_due
 from raftq.client.producing.many import Partitions, as_bytes, check_extras, collect, divide
 from raftq.client.producing.outbox import Outbox
-from raftq.client.producing.outgoing import DEFAULT_LIMITS, Messages, OutgoingBatch, full_at
+from raftq.client.producing.outgoing import DEFAULT_LIMITS, Full, Messages, OutgoingBatch, full_at
 from raftq.client.producing.receipts import PendingReceipt, Receipt, Receipts, receipt_of
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
@@ -130,6 +130,8 @@ class Producer:
         self._dead: frozenset[GroupId] | None = None
         """With `_info`, what `_keyless` was computed from."""
         self._refresh_at = 0
+        self._stale_until = 0
+        """Until then `_info` may be much older than `REFRESH_US`, while a refresh is under way."""
         self._buffered = 0
         self._space: list[asyncio.Future[None]] = []
         self._failures: list[RaftqError] = []
@@ -450,7 +452,7 @@ class Producer:
                 self._seal(outbox)
                 batch = None
         if batch is None:
-            batch = outbox.open = self._batch(shared)
+            batch = outbox.open = self._batch(shared, self._limits(has_headers=bool(headers)))
             self._schedule(outbox)
         if is_plain and batch.is_plain:
             # Fast path: one more body in a batch that holds only bodies.
@@ -473,14 +475,14 @@ class Producer:
         """Send messages as whole batches, with no per-message work unless they have keys or extras."""
         batches: list[OutgoingBatch] = []
         positions: list[list[int]] = []
-        self._follow_metadata()
+        full = self._limits(has_headers=messages.headers is not None)
         partitions = Partitions(len(self._outboxes), self._keyless, self._sticky)
-        for plan in divide(messages, extras, partitions, self._full):
+        for plan in divide(messages, extras, partitions, full):
             if plan.positions is not None:
                 positions.append(plan.positions)
             else:
                 self._sticky += 1
-            batch = self._batch(plan.shared)
+            batch = self._batch(plan.shared, full)
             batch.is_bounded = True
             batch.fill(plan.messages)
             batch.time = self._times.now()
@@ -491,13 +493,21 @@ class Producer:
             batches.append(batch)
         return batches, positions or None
 
-    def _batch(self, shared: Shared) -> OutgoingBatch:
+    def _batch(self, shared: Shared, full: Full) -> OutgoingBatch:
+        until = self._clock.monotonic() + self._seconds_us
+        return OutgoingBatch(until=until, shared=shared, full=full)
+
+    def _limits(self, *, has_headers: bool) -> Full:
+        """Follow the queue's metadata, and return the limits of the next batches."""
         self._router.check_loop()
         now = self._clock.monotonic()
         self._follow_metadata()
         if now >= self._refresh_at:
             self._refresh_metadata(now)
-        return OutgoingBatch(until=now + self._seconds_us, shared=shared, full=self._full)
+        if has_headers and now < self._stale_until:
+            # A queue that has gained a filter meanwhile could refuse a batch of the usual size.
+            return full_at(self._info.config, len(self._info.groups), may_filter=True)
+        return self._full
 
     def _follow_metadata(self) -> None:
         """Use partitions that were added or opened, and skip those of dead groups.
@@ -514,14 +524,14 @@ class Producer:
             partition = Partition(len(self._outboxes))
             identity = Identity(self._router, known, partition, None)
             self._outboxes.append(self._outbox(known, partition, identity))
-            self._full = full_at(known.config, len(known.groups))
+        self._full = full_at(known.config, len(known.groups))
         self._keyless = known.keyless_partitions(dead, len(self._outboxes))
 
     def _refresh_metadata(self, now: int) -> None:
-        """Apply the result of the last metadata refresh, and start the next one."""
-        known = self._router.known(self.queue)
-        if known is not None and known.id == self.queue_id:
-            self._full = full_at(known.config, len(known.groups))
+        """Start a refresh. `_follow_metadata` applies its result."""
+        was_idle = now >= self._refresh_at + REFRESH_US
+        if was_idle:
+            self._stale_until = now + REFRESH_US
         self._refresh_at = now + REFRESH_US
         self._router.refresh_soon(self.queue)
 
@@ -578,6 +588,9 @@ class Producer:
         if isinstance(batch.error, QueueFull):  # Its limits may be lower than they were.
             self._refresh_at = self._clock.monotonic()
             self._router.refresh_soon(self.queue)
+        elif isinstance(batch.error, MessageTooLarge):  # It may have gained a filter.
+            self._refresh_at = self._clock.monotonic()
+            self._stale_until = self._refresh_at + REFRESH_US
         if self._space and self._buffered < BUFFER_BYTES:
             waiting, self._space = self._space, []
             for future in waiting:

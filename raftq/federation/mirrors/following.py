@@ -7,7 +7,7 @@ from typing import Any, Final
 from raftq import levels
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.member import ClusterClient, log
-from raftq.queue_options import OPTIONS, exported_options
+from raftq.queue_options import FILTERS_KEY, OPTIONS, exported_options, filter_bits
 
 _NOT_MIRRORED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "never")
 _FIXED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "at creation")
@@ -87,6 +87,10 @@ async def grow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, Any
 
 async def follow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, Any]) -> QueueInfo:
     """Give `queue` the options of a source with this `config`. Returns it as it is then."""
+    missing_bits = filter_bits(config) & ~filter_bits(queue.config)
+    if FILTERS_KEY in queue.config and not missing_bits:
+        # The target keeps the names of its own filters, so no update could make the labels equal.
+        config = {**config, FILTERS_KEY: queue.config[FILTERS_KEY]}
     wanted, present = _changeable(config), _changeable(queue.config)
     changes: dict[str, Any] = {
         n: wanted.get(n) for n in wanted | present if wanted.get(n) != present.get(n)

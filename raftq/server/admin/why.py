@@ -155,7 +155,7 @@ class _Collector:
         if names and subscription not in names:
             raise InvalidArgument(
                 f"queue {self.queue.name!r} has no subscription {subscription!r}, only "
-                f"{', '.join(sorted(names))}; subscribe or receive to create it"
+                f"{', '.join(sorted(names))}; name one of those"
             )
         groups = [part["group"] for part, _ in answers]
         leaders = {row["group"]: row["leader"] for row in rows}

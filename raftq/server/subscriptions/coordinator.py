@@ -251,7 +251,8 @@ class _Change:
         return _queue(self._call.context, self._queue.queue)
 
     async def _record_name(self) -> None:
-        """Apply rule 4. Without the lock, all but one of several updates would fail on the queue's version."""
+        """Add the name to the queue's label (rule 4), and wait until the queue has applied that."""
+        # Without the lock, all but one of several updates would fail on the queue's version.
         async with self._label_locks.hold(self._queue.queue):
             queue = self._latest_queue()
             if filter_label.has_name(queue.config, self.spec.name):

@@ -9,7 +9,7 @@ mistakes one other name in a thousand for one of them, and such a subscription n
 The value is stored, so the size and the hash must not change.
 """
 
-from base64 import b64decode, b64encode
+from base64 import b64encode
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -17,7 +17,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.errors import InvalidArgument
 from raftq.queue.config import MAX_LABELS, QueueConfig
-from raftq.queue_options import FILTERS_KEY, LABEL_PREFIX
+from raftq.queue_options import FILTERS_KEY, LABEL_PREFIX, filter_bits
 
 _BYTES: Final = 192
 """In Base64 this is the longest value that a label may have."""
@@ -26,7 +26,8 @@ _BITS_PER_NAME: Final = 7
 
 def has_name(config: Mapping[str, Any], subscription: str) -> bool:
     """Return whether a queue with this stored configuration may have had a filter under this name."""
-    return not _bits_of_name(subscription) & ~_stored_bits(config)
+    missing_bits = _bits_of_name(subscription) & ~filter_bits(config)
+    return not missing_bits
 
 
 def with_name(config: dict[str, Any], subscription: str) -> dict[str, Any]:
@@ -36,12 +37,12 @@ def with_name(config: dict[str, Any], subscription: str) -> dict[str, Any]:
 
 def with_names_of(config: dict[str, Any], present: Mapping[str, Any]) -> dict[str, Any]:
     """Return a requested configuration with the names of the present one. Raises: InvalidArgument."""
-    bits = _stored_bits(present)
+    bits = filter_bits(present)
     return _with_bits(config, bits) if bits else config
 
 
 def _with_bits(config: dict[str, Any], bits: int) -> dict[str, Any]:
-    bits |= _stored_bits(config)
+    bits |= filter_bits(config)
     changed = config | {FILTERS_KEY: b64encode(bits.to_bytes(_BYTES)).decode()}
     if sum(key.startswith(LABEL_PREFIX) for key in changed) > MAX_LABELS:
         raise InvalidArgument(
@@ -53,12 +54,6 @@ def _with_bits(config: dict[str, Any], bits: int) -> dict[str, Any]:
 def _bits_of_name(subscription: str) -> int:
     bits = 0
     for seed in range(_BITS_PER_NAME):
-        bits |= 1 << xxh3_64_intdigest(subscription.encode(), seed) % (8 * _BYTES)
+        position = xxh3_64_intdigest(subscription.encode(), seed) % (8 * _BYTES)
+        bits |= 1 << position
     return bits
-
-
-def _stored_bits(config: Mapping[str, Any]) -> int:
-    try:
-        return int.from_bytes(b64decode(config.get(FILTERS_KEY, "")))
-    except ValueError:
-        return 0  # A user has written something else under this name.
