@@ -33,7 +33,7 @@ def check_filtered(
         if not expected.filter:
             continue
         subscription = partition.subscriptions[counts.name]
-        offsets = range(max(first_new, subscription.filtered_from), model.next_offset)
+        offsets = list(range(max(first_new, subscription.filtered_from), model.next_offset))
         for offset, status in zip(offsets, statuses(partition, subscription, offsets), strict=True):
             is_unwanted = offset in expected.unwanted
             if is_unwanted != (status.reason == "filtered"):
