@@ -137,8 +137,8 @@ nav:
       - Replay messages: guide/replay.md
       - Try other numbers of workers: guide/replay-consumers.md
   - Evaluate:
-      - Coming from another broker: guide/peers.md
-      - Switch to raftq: guide/switching.md
+      - Coming from another broker: peers.md
+      - Switch to raftq: switching.md
       - Benchmarks: benchmarks.md
       - Guarantees: GUARANTEES.md
   - Reference:
