@@ -33,6 +33,8 @@ KINDS = (
     {"delay": 2, "ordering": "key"},
     {"message_ttl": 5},
     {"message_ttl": 5, "on_expiry": "discard"},
+    {"backoff": 0.5},
+    {"backoff": 0.5, "ordering": "key"},
     {"max_in_flight": 3},
     {"delivery_rate": 2},
     {"max_messages": 9},
@@ -129,9 +131,12 @@ class Run:
                 if outcome == "ack":
                     client.ack(held)
                 elif outcome != "hold":
-                    # A nack counts no failure for a key's later ranges, so both must name the same ones.
-                    singles = [(at, at + 1) for at in offsets(*held.ranges)]
-                    client.nack(held, *singles, reject=outcome == "reject")
+                    ranges = sorted(held.ranges)
+                    if held is copy or self.world.config.is_sqs_fifo:
+                        # Without a filter, a key's later ranges would not count as failures.
+                        # Message groups take turns by when they were freed, which depends on the ranges.
+                        ranges = [(ranges[0].start, ranges[-1].stop)]
+                    client.nack(held, *ranges, reject=outcome == "reject")
 
     def wait(self):
         seconds = self.draw.choice([1, 3, 7])

@@ -155,6 +155,54 @@ def test_a_message_that_others_have_filtered_can_be_cancelled():
     ]
 
 
+@pytest.mark.parametrize("options", [{}, {"fair": True}, {"semantics": "sqs"}], ids=str)
+def test_a_nack_fails_every_message_that_it_names(options):
+    world = topic(by_type("a"), ordering="key", delivery_limit=1, **options)
+    send(world, "az" * 4, keys=[b"k"] * 8)
+    client = Client(world)
+    assert not client.nack(client.take(subscription="a"), (0, 1), (2, 3), (4, 5)).stale
+    assert world.stats(subscription="a").dead == 3
+    assert drain(client, "a") == [6]
+
+
+def test_scattered_batches_become_due_in_steps():
+    world = topic(by_type("a"), delay=5)
+    for _ in range(3):
+        send(world, "az" * 1_000)
+    for ready in 1_000, 2_000, 3_000:
+        world.tick(5)
+        assert world.stats(subscription="a").ready == ready
+
+
+@pytest.mark.parametrize("overflow", ["drop_oldest", "dead_letter"])
+@pytest.mark.parametrize("limit", [{"max_messages": 8}, {"max_bytes": 8 * 18}], ids=str)
+def test_overflow_evicts_just_enough_scattered_messages(limit, overflow):
+    filters = by_type("ab") | {"ab": {"type": ["a", "b"]}}
+    world = topic(filters, overflow=overflow, **limit)
+    send(world, "azbz" * 4)
+    client = Client(world)
+    client.take(1, subscription="b")
+    send(world, "azazb")
+    assert drain(client, "a") == [8, 12, 16, 18]
+    assert drain(client, "b") == [10, 14, 20]
+    assert drain(client, "ab") == [2, 8, 10, 12, 14, 16, 18, 20]
+
+
+def test_a_scattered_backlog_keeps_its_order_when_it_becomes_fair():
+    world = topic(by_type("a"), ordering="key")
+    client = Client(world)
+    send(world, "azaa", keys=[b"k"] * 4)
+    client.nack(client.take(1, subscription="a"))
+    for due in 0, world.now + 5_000_000, 0:
+        send(world, "azaa", keys=[b"k"] * 4, due=[due] * 4)
+    world.update(fair=True)
+    assert copy_of(world.machine).digest() == world.machine.digest()
+    world.tick(1)
+    assert drain(client, "a") == [0, 2, 3, 4, 6, 7]
+    world.tick(5)
+    assert drain(client, "a") == [8, 10, 11, 12, 14, 15]
+
+
 def test_only_a_wanted_message_can_be_missed():
     world = topic(by_type("ab"), max_messages=1, overflow="drop_oldest")
     for each in "zazb":

@@ -60,6 +60,8 @@ STEP_WORK = 800
 _DEFERRED_MAX: Final = 1_024
 """The most timers that a tick passes over in search of another queue's."""
 _UNSTORED_TOGETHER: Final = 32
+_SCATTERED_PER_WORK: Final = 4
+"""Waking this many messages that filters have scattered is one unit of work."""
 
 _Lane = tuple[int, bool]
 """A queue, and whether the timers are its sweeps."""
@@ -239,8 +241,27 @@ def _wake_scheduled(state: State, meta: Meta, due: Deadline, most: int) -> tuple
     each = len(partition.subscriptions)
     # Which ranges wake together depends on stale deadlines, which replicas do not share.
     if not partition.config.is_sqs_fifo:
-        ranges += partition.timers.scheduled.pop_until(meta.log_time, max(most // each, 1) - 1)
-    return len(ranges) * each, make_ready(state, partition, ranges)
+        more = max(most // each, 1) - 1
+        if partition.has_filtered:
+            room = most * _SCATTERED_PER_WORK - _messages(ranges)
+            more = _due_within(partition, meta.log_time, entries=more, messages=room)
+        ranges += partition.timers.scheduled.pop_until(meta.log_time, more)
+    work = len(ranges) * each
+    if partition.has_filtered:
+        # A batch is one range in the schedule, but may be thousands in a subscription.
+        work += _messages(ranges) // _SCATTERED_PER_WORK
+    return work, make_ready(state, partition, ranges)
+
+
+def _due_within(partition: Partition, now: int, *, entries: int, messages: int) -> int:
+    """How many of the schedule's first entries are due and fit both limits."""
+    count = 0
+    for time, start, stop in partition.timers.scheduled.since(0):
+        messages -= stop - start
+        if count == entries or time > now or messages < 0:
+            break
+        count += 1
+    return count
 
 
 def make_ready(state: State, partition: Partition, ranges: list[tuple[int, int]]) -> list[Effect]:

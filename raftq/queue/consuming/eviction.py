@@ -10,7 +10,9 @@ from raftq.queue.consuming.requeueing import dead_letter
 from raftq.queue.effects import Effect
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.ranges import RangeSet, union
+from raftq.queue.structures.spans import Span, joined
 
 _FEW_RETRIES: Final = 64
 """Passing more costs more than asking the ready queues where they start."""
@@ -137,6 +139,9 @@ def evict(
             effects += _drop(state, partition, oldest, end, now)
         partition.trim()
         return effects
+    if partition.has_filtered:
+        chosen = _oldest(partition, below, *excess(partition, allowed))
+        return _drop_scattered(state, partition, chosen, now)
     in_flight = _in_flight(partition)
     stop = 0
     while (over := excess(partition, allowed)) != NO_EXCESS:
@@ -156,6 +161,52 @@ def evict(
     return effects
 
 
+def _oldest(partition: Partition, below: int, messages: int, message_bytes: int) -> RangeSet:
+    """The oldest evictable messages below an offset that free this much.
+
+    Filters leave a gap after almost every message, so a new search for each range would stall the node.
+    """
+    chosen = RangeSet()
+    parts = evictable(partition)
+    while messages or message_bytes:
+        start, stop = next(parts, (below, below))
+        if start >= below:
+            break
+        stop = _enough(partition, start, min(stop, below), messages, message_bytes)
+        chosen.add(start, stop)
+        messages = max(messages - (stop - start), 0)
+        if message_bytes:
+            message_bytes = max(message_bytes - partition.sizes.between(start, stop), 0)
+    return chosen
+
+
+def _drop_scattered(state: State, partition: Partition, chosen: RangeSet, now: int) -> list[Effect]:
+    """`_drop` for many ranges, of which each subscription visits only its own."""
+    effects: list[Effect] = []
+    ranges = list(chosen)
+    if not ranges:
+        return effects
+    start, _ = ranges[0]
+    _, stop = ranges[-1]
+    for subscription in partition.subscriptions.values():
+        unfinished = subscription.finished.missing(max(start, subscription.start), stop)
+        own = [part for each in unfinished for part in chosen.covered(*each)]
+        gone = [span for part in own for span in state.withdraw(partition, subscription, *part)]
+        if partition.config.overflow == DEAD_LETTER:
+            effects += _dead_letter_all(partition, subscription, gone, now)
+        else:
+            partition.discard_ranges(subscription, list(joined(gone)), OVERFLOW)
+    partition.trim()
+    return effects
+
+
+def _dead_letter_all(
+    partition: Partition, subscription: Subscription, spans: list[Span], now: int
+) -> list[Effect]:
+    effects = [dead_letter(partition, subscription, span, OVERFLOW, "", now) for span in spans]
+    return [*dict.fromkeys(effects)]
+
+
 def _enough(partition: Partition, start: int, stop: int, messages: int, message_bytes: int) -> int:
     """The end of the shortest range from `start` that frees this much, at most `stop`."""
     end = start + messages
@@ -170,10 +221,7 @@ def _drop(state: State, partition: Partition, start: int, stop: int, now: int) -
     for subscription in partition.subscriptions.values():
         gone = state.withdraw(partition, subscription, start, stop)
         if partition.config.overflow == DEAD_LETTER:
-            dead_lettered = [
-                dead_letter(partition, subscription, span, OVERFLOW, "", now) for span in gone
-            ]
-            effects += dict.fromkeys(dead_lettered)
+            effects += _dead_letter_all(partition, subscription, gone, now)
         else:
             partition.discard_all(subscription, gone, OVERFLOW)
     return effects

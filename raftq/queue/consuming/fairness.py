@@ -17,6 +17,7 @@ from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.chunks import run
+from raftq.queue.structures.ranges import RangeSet
 
 CONVERTED_BACK = 1_000
 """The most unfinished messages of all subscriptions that are converted at once."""
@@ -74,6 +75,13 @@ def _adopt_ordered(
     """Move a backlog that is ordered by key. Messages in flight or retrying still block their keys."""
     new.unindexed = partition.line.needed_from
     scheduled = partition.timers.scheduled.waiting
+    if partition.has_filtered:
+        # Filters leave a range for almost every message, which is too many to move one by one.
+        for part in scheduled.missing(old.first, old.last):
+            _append_unfinished(new.ready.new, subscription, *part)
+        for part in scheduled.covered(old.first, old.last):
+            _append_unfinished(new.postponed, subscription, *part)
+        old.last = old.first
     for span in sorted(old.spans()):
         for part in scheduled.covered(span.start, span.stop):
             new.postpone(*part)
@@ -81,6 +89,11 @@ def _adopt_ordered(
             new.revive(span._replace(start=start, stop=stop))
     run(new.count_all(subscription.outstanding()))
     run(new.count_retries(subscription.delayed.ranges(0, partition.next_offset)))
+
+
+def _append_unfinished(target: RangeSet, subscription: Subscription, start: int, stop: int) -> None:
+    if edges := subscription.finished.missing_edges(start, stop):
+        target.append(edges, sum(edges[1::2]) - sum(edges[::2]))
 
 
 def revert_if_unused(partition: Partition) -> None:

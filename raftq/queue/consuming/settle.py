@@ -4,7 +4,8 @@ Rules:
 1. A command affects only the offsets that its delivery still holds, since another consumer may have
    the others by now. The reply lists those as stale.
 2. With per-key ordering, a nack also requeues the later messages of its key in the same delivery,
-   which would otherwise overtake it. They have not failed.
+   which would otherwise overtake it. They have not failed. With a filter, that waits for the nack's last item.
+   A filter splits a batch into many items, and only the first would otherwise count as a failure.
 3. EXTEND never shortens a delivery: all its messages share the deadline, and the handler of another
    one may rely on it.
 """
@@ -17,6 +18,7 @@ from raftq.queue.commands.core import DELIVERY_OF, Ack, DeliveryKey, Extend, Nac
 from raftq.queue.commands.item_columns import BULK_ITEMS
 from raftq.queue.consuming.bulk_acks import ack_in_bulk
 from raftq.queue.consuming.held import (
+    Held,
     Stale,
     each_held,
     end_delivery,
@@ -79,6 +81,7 @@ def nack(state: State, meta: Meta, command: Nack) -> Result[Settled]:
     ending = AttemptEnd(outcome, command.reason, command.counts, command.reject, due)
     # What rule 2 has requeued so far. A later item that names it came in time, so it is not stale.
     successors_of: dict[DeliveryKey, list[Span]] = {}
+    deferred: list[tuple[Held, list[tuple[int, int]]]] = []
     for item, held in each_held(state, command.items):
         successors = successors_of.setdefault(DELIVERY_OF(item), [])
         requeued = cut(successors, item.start, item.stop) if successors else []
@@ -90,16 +93,27 @@ def nack(state: State, meta: Meta, command: Nack) -> Result[Settled]:
         unsettled = held.flight.held
         taken = cut(unsettled, item.start, item.stop)
         stale += stale_parts(item, sorted(taken + requeued) if requeued else taken)
-        behind: list[Span] = []
+        later: list[tuple[int, int]] = []
         if taken and not command.reject:  # A dead letter does not hold up its key.
-            for start, stop in held.subscription.ready_queue.successors(unsettled, taken):
-                behind += cut(unsettled, start, stop)
+            later = held.subscription.ready_queue.successors(unsettled, taken)
+        behind: list[Span] = []
+        if later and held.subscription.filter:
+            deferred.append((held, later))
+        elif later:
+            behind = _cut_all(unsettled, later)
         effects += requeue(state, meta, held, taken, ending)
         if behind:
             for span in behind:
                 insort(successors, span, key=START)
             effects += requeue(state, meta, held, behind, NOT_FAILED)
+    for held, later in deferred:
+        if behind := _cut_all(held.flight.held, later):
+            effects += requeue(state, meta, held, behind, NOT_FAILED)
     return Applied(_reply(stale), tuple(effects))
+
+
+def _cut_all(spans: list[Span], ranges: list[tuple[int, int]]) -> list[Span]:
+    return [span for start, stop in ranges for span in cut(spans, start, stop)]
 
 
 def extend(state: State, meta: Meta, command: Extend) -> Result[Settled]:

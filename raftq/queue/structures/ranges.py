@@ -276,6 +276,11 @@ class RangeSet:
 
     def gaps(self, start: int, stop: int) -> list[tuple[int, int]]:
         """`missing` for a non-empty range, without a Python step for each part."""
+        edges = self.missing_edges(start, stop)
+        return list(zip(edges[::2], edges[1::2], strict=True))
+
+    def missing_edges(self, start: int, stop: int) -> list[int]:
+        """The starts and stops of `gaps`, in turn."""
         around = self.edges_around(start, stop)
         first, last = bisect_right(around, start), bisect_left(around, stop)
         edges = around[first:last].tolist()
@@ -283,7 +288,7 @@ class RangeSet:
             edges.insert(0, start)
         if last % 2 == 0:
             edges.append(stop)
-        return list(zip(edges[::2], edges[1::2], strict=True))
+        return edges
 
     def covers_all(self, starts: list[int], stops: list[int]) -> bool:
         """Whether these ascending ranges consist of members. It copies the blocks that they span."""

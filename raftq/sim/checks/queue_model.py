@@ -395,9 +395,9 @@ class QueueModel:
     def _nack(self, meta: Meta, command: commands.Nack, reply: Any) -> None:
         due = meta.log_time + command.delay if command.delay else 0
         requeued: set[DeliveredOffset] = set()
-        for partition, subscription, state, offsets in self._affected(
-            command.items, reply, requeued
-        ):
+        deferred = []
+        for affected in self._affected(command.items, reply, requeued):
+            partition, subscription, state, offsets = affected
             for offset in offsets:
                 message = self._end_delivery(partition, subscription, offset)
                 message.due = due
@@ -407,13 +407,24 @@ class QueueModel:
                 message.ended_at = self.now
                 if due:
                     self._lateness.add(due, state.where[0], offset)
-            if subscription.order is None or command.reject:
+            if command.reject:
                 continue
-            for offset in offsets:
-                key, delivery = partition.keys[offset], subscription.messages[offset].delivery
-                for later in subscription.order.later_offsets(key, offset, delivery):
-                    self._end_delivery(partition, subscription, later)
-                    requeued.add((delivery, later))
+            if subscription.filter:
+                deferred.append(affected)
+            else:
+                self._requeue_successors(affected, requeued)
+        for affected in deferred:
+            self._requeue_successors(affected, requeued)
+
+    def _requeue_successors(self, nacked: _Affected, requeued: set[DeliveredOffset]) -> None:
+        partition, subscription, _, offsets = nacked
+        if subscription.order is None:
+            return
+        for offset in offsets:
+            key, delivery = partition.keys[offset], subscription.messages[offset].delivery
+            for later in subscription.order.later_offsets(key, offset, delivery):
+                self._end_delivery(partition, subscription, later)
+                requeued.add((delivery, later))
 
     def _extend(self, meta: Meta, command: commands.Extend, reply: Any) -> None:
         for *_, state, offsets in self._affected(command.items, reply):
