@@ -331,6 +331,10 @@ class Matcher:
                 wanted.setdefault(name, []).extend((value, bit) for value in values)
         self._tests = {name: _HeaderTest(values) for name, values in wanted.items()}
 
+    def names_read(self) -> list[str]:
+        """The headers whose values can change a match."""
+        return [*self._tests, *(_SQS_TYPE_PREFIX + name for name in self._tests)]
+
     def reads(self, name: str) -> bool:
         """Whether this header's value can change a match."""
         return name in self._tests or name.removeprefix(_SQS_TYPE_PREFIX) in self._tests

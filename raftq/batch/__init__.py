@@ -241,6 +241,8 @@ class Batch:
                 sum(lengths[position:start]) if position < start else -sum(lengths[start:position])
             )
             self._cursors[lengths_name] = (lengths, start, begin)
+        if stop == start + 1:  # Filters and priorities scatter a delivery into such runs.
+            return [bytes(self.data[begin : begin + lengths[start]])]
         chosen = lengths[start:stop]
         # BytesIO shares a bytes object without copying, and `read` is the fastest way to split it.
         if type(self.data) is bytes:

@@ -16,11 +16,13 @@ class ExpectedFilter:
 
     def __init__(self, text: str) -> None:
         self._matcher = Matcher([text])
+        self._names = self._matcher.names_read()
 
     def refusal(self, messages: Iterable[BaseMessage]) -> InvalidArgument | None:
         """Return the error that ends the consumer, unless every message matches."""
+        matched: set[object] = set()
         for message in messages:
-            if not self._matches(message):
+            if not self._matches(message, matched):
                 target = message.source.target
                 return InvalidArgument(
                     f"subscription {target.subscription!r} of queue {target.queue!r} was created "
@@ -28,8 +30,16 @@ class ExpectedFilter:
                 )
         return None
 
-    def _matches(self, message: BaseMessage) -> bool:
+    def _matches(self, message: BaseMessage, matched: set[object]) -> bool:
+        """`matched` collects the header values that have passed, which most messages repeat."""
         try:
-            return bool(self._matcher.match(message.headers))
+            headers = message.headers
         except ProtocolError:
             return False
+        values = tuple(map(headers.get, self._names))
+        typed_values = (values, *map(type, values))  # A filter tells 1 from True.
+        if typed_values not in matched:
+            if not self._matcher.match(headers):
+                return False
+            matched.add(typed_values)
+        return True
