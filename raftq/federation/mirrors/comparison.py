@@ -45,6 +45,14 @@ class CopiedRun(NamedTuple):
     target: range
 
 
+class _Undelivered(NamedTuple):
+    """The target offsets of the copies that no consumer gets."""
+
+    certain: set[int]
+    uncertain: set[int]
+    """One subscription has lost these, and another no longer knows whether it filtered them."""
+
+
 def _joined(runs: list[CopiedRun], run: CopiedRun) -> CopiedRun:
     """Return `run`, extended by the last of `runs` if it continues that one, which is then taken off."""
     if not runs:
@@ -140,23 +148,28 @@ class Comparison:
                     found += await self._look_up(copies, ended, page.get("folded_below", 0))
         return found, runs
 
-    async def _undelivered(self, copies: dict[int, _Message], *, is_reported: bool) -> set[int]:
-        """The target offsets of the copies that no consumer gets."""
+    async def _undelivered(self, copies: dict[int, _Message], *, is_reported: bool) -> _Undelivered:
         offsets = [each.offset for each in copies.values()]
         start, stop = min(offsets), max(offsets) + 1
         if not is_reported:
             target, copy, partition = self._target, self._copy, self._partition
             page = await partition_state(target, copy.name, partition)
-            return await compat.undelivered(target, copy, partition, range(start, stop), page)
+            certain = await compat.undelivered(target, copy, partition, range(start, stop), page)
+            return _Undelivered(certain=certain, uncertain=set())
         request = ops.UNDELIVERED(start=start, name=self._copy.name, partition=self._partition)
         listed = await PagedRanges(itemgetter("ranges"), start, stop).fetch(self._target, request)
-        return set[int]().union(*listed.ranges)
+        certain = set[int]().union(*listed.ranges)
+        possible = PagedRanges(lambda page: page.get("possible", ()), start, stop)
+        if any("possible" in page for page in listed.pages):
+            await possible.fetch(self._target, request)
+        return _Undelivered(certain=certain, uncertain=set[int]().union(*possible.ranges) - certain)
 
     async def _look_up(
-        self, copies: dict[int, _Message], ended: set[int], folded_below: int
+        self, copies: dict[int, _Message], undelivered: _Undelivered, folded_below: int
     ) -> Counter[str]:
         """Below `folded_below`, the target may no longer know which copies it discarded."""
         source, queue, partition = self._source, self._original, self._partition
+        ended = undelivered.certain
         found, offsets = Counter[str](), range(min(copies), max(copies) + 1)
         page = await partition_state(source, queue.name, partition)
         history = OptionHistory.read(page, queue.config)
@@ -180,6 +193,11 @@ class Comparison:
                             cancellations.may_be_ready and original.offset in cancellations.pending
                         )
                         finding = self._finding(original, copy, can_follow=can_follow, **states)
+                        if (
+                            copy.offset in undelivered.uncertain
+                            and original.content == copy.content
+                        ):
+                            finding = "unverified"
                         is_assumed = is_withdrawn == has_ended and (
                             original.offset in withdrawn
                         ) != (copy.offset in ended)

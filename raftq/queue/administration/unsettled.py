@@ -169,7 +169,35 @@ def undelivered(partition: Partition, start: int) -> dict[str, Any]:
     # A filtered subscription counts only the dropped messages that it wanted.
     unfiltered = [count for each, count in overflows.items() if not each.filter]
     dropped = min(unfiltered, default=max(overflows.values()))
-    return {"ranges": parts[:_PAGE_RANGES], "dropped": dropped}
+    page = {"ranges": parts[:_PAGE_RANGES], "dropped": dropped}
+    if any(start < each.filtered_from for each in subscriptions):
+        page["possible"] = _possibly_undelivered(partition, start, stop)[:_PAGE_RANGES]
+    return page
+
+
+def _possibly_undelivered(partition: Partition, start: int, stop: int) -> list[tuple[int, int]]:
+    """The messages in [start, stop) that a subscription has lost, and that no other is known to get.
+
+    Below its `filtered_from`, a subscription cannot tell whether it acknowledged or filtered a message.
+    """
+    lost = RangeSet()
+    received: list[tuple[int, int]] = []
+    for subscription in partition.subscriptions.values():
+        missed = _missed(partition, subscription, start, stop)
+        for low, high in missed.missing(start, stop):
+            known_from = min(max(low, subscription.filtered_from), high)
+            received += subscription.finished.missing(low, known_from)
+            received.append((known_from, high))
+        for reason in FILTERED, SETTLED_BEFORE:
+            for part in subscription.discarded_ranges.get(reason, RangeSet()).covered(start, stop):
+                missed.take(*part)
+        for part in missed.covered(max(start, subscription.start), stop):
+            lost.include(*part)
+    for part in received:
+        lost.take(*part)
+    if not lost and stop < partition.next_offset:
+        return [(stop, stop)]  # The caller continues after the last range.
+    return list(lost)
 
 
 def _unwanted(partition: Partition, start: int, stop: int) -> RangeSet:

@@ -47,7 +47,7 @@ from raftq.server.routing.fan_out import by_group
 from raftq.server.routing.locks import Locks
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.subscriptions import filter_label, plan
-from raftq.server.subscriptions.filtered import check_same_filter
+from raftq.server.subscriptions.filtered import check_not_federated, check_same_filter
 from raftq.server.subscriptions.plan import Copy, Step
 from raftq.wire import operations as ops
 from raftq.wire.errors import WIRE_ERRORS, NotLeader, WireError
@@ -238,6 +238,9 @@ class _Change:
         if existing is not None:
             check_same_filter(self._queue.name, self.spec, existing)
             return
+        if self.spec.filter:
+            cluster = self._call.context.host.identity.cluster
+            check_not_federated(self._call.metadata, cluster, self._queue)
         was_filtered = any(survey.get("was_filtered") for survey in surveys)
         was_filtered |= filter_label.has_name(self._latest_queue().config, self.spec.name)
         if was_filtered and self._fields.get("is_implicit"):  # Rule 4.

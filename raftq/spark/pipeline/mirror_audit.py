@@ -34,7 +34,8 @@ class MirrorReport:
         duplicated: Copied again or out of order.
         foreign: In the target, but not from this mirror.
         behind: In the source when the audit began, and not copied or cancelled yet.
-        unverified: Already removed on one side, by retention or by key.
+        unverified: Already removed on one side, by retention or by key. Or discarded by one of the
+            target's subscriptions, while another no longer knows whether it filtered the message.
         undeliverable: Copied, but discarded by the target before a consumer got it.
         expired: Copied, but past the lifetime that it had in the source.
     """

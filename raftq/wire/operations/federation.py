@@ -335,11 +335,19 @@ feature level 3. `folded` lists finished messages, all below `folded_below`, tha
 or cancelled. `withdrawn` is `cancelled` without a log's expired messages. It is present only if
 ready messages of the partition may have been cancelled. Release 0.2.0 has none of the optional fields."""
 
-Undelivered = TypedDict("Undelivered", {"ranges": list[OffsetRange], "dropped": int})
+
+class Undelivered(TypedDict):
+    ranges: list[OffsetRange]
+    dropped: int
+    possible: NotRequired[list[OffsetRange]]
+
+
 UNDELIVERED = Operation(
     "undelivered", FromOffset, Undelivered, "receive", "partition leader", linearizable=True
 )
-"""One page of the messages that no subscription gets, and how many overflow has ever discarded."""
+"""One page of the messages that no subscription gets, and how many overflow has ever discarded.
+`possible` is present where a subscription has forgotten which messages it filtered. It lists those that one
+subscription has lost and no other is known to get, and is paged on its own."""
 
 OfHold = TypedDict("OfHold", {"name": QueueName, "hold": Word})
 
