@@ -203,8 +203,9 @@ class Batch:
             partition=header.partition,
             keys=self.keys(start, stop) if header.flags & KEYS else None,
             headers=EncodedHeaders(headers) if header.flags & HEADERS else None,
-            times=list(self.times[start:stop]),
-            priorities=list(self.priorities[start:stop]),
+            times=list(self.times[start:stop]) if header.flags & TIMES else header.base_time,
+            priority=header.priority,
+            priorities=list(self.priorities[start:stop]) if header.flags & PRIORITIES else None,
         )
 
     def single(self, position: int) -> bytes:

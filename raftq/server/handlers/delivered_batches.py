@@ -167,12 +167,12 @@ def _excerpts(group: Group, deliveries: tuple[Delivery, ...]) -> tuple[reading.S
     batches: dict[tuple[int, int], reading.StoredBatch] = {}
     size = 0
     for delivery in deliveries:
-        read: list[StoredBatch] = []
+        read: list[tuple[StoredBatch, batch.Batch | None]] = []
         for start, stop, _ in delivery.ranges:
-            read = [each for each in read[-1:] if _contains(each, start, stop)]
-            read = read or _read(group, delivery, start, stop)
-            for found in read:
-                first, data = cut_out(found, start, stop)
+            read = [each for each in read[-1:] if _contains(each[0], start, stop)]
+            read = read or [(each, _reader(each)) for each in _read(group, delivery, start, stop)]
+            for found, whole in read:
+                first, data = cut_out(found, start, stop, whole)
                 key = (delivery.partition, first)
                 if key in batches:
                     continue
@@ -181,6 +181,14 @@ def _excerpts(group: Group, deliveries: tuple[Delivery, ...]) -> tuple[reading.S
                     return tuple(batches.values())
                 batches[key] = reading.StoredBatch(delivery.partition, first, found.log_time, data)
     return tuple(batches.values())
+
+
+def _reader(found: StoredBatch) -> batch.Batch | None:
+    """A reader for all cuts of a batch, so that its lengths are added up once; None if it is never cut."""
+    if found.count == 1:
+        return None
+    header = batch.read_header(found.data)
+    return None if header.codec else batch.Batch(memoryview(found.data), header)
 
 
 def _contains(found: StoredBatch, start: int, stop: int) -> bool:
