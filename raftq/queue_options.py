@@ -13,7 +13,7 @@ Rules:
 """
 
 from base64 import b64decode
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Literal, NamedTuple
 
@@ -38,6 +38,11 @@ class SubscriptionSpec(NamedTuple):
     """It is deleted after this long without use; 0 is never."""
     filter: str = ""
     """The canonical text of its filter; "" is none."""
+
+    @classmethod
+    def of_row(cls, row: Sequence[Any]) -> "SubscriptionSpec":
+        """The reverse of `row`."""
+        return cls(*row)
 
     def row(self) -> tuple[Any, ...]:
         """The form to store or send. Without a filter it has the two fields that every release reads."""

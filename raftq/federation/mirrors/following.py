@@ -90,7 +90,7 @@ async def follow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, A
     missing_bits = filter_bits(config) & ~filter_bits(queue.config)
     if FILTERS_KEY in queue.config and not missing_bits:
         # The target keeps the names of its own filters, so no update could make the labels equal.
-        config = {**config, FILTERS_KEY: queue.config[FILTERS_KEY]}
+        config = {**config, FILTERS_KEY: queue.config.get(FILTERS_KEY)}
     wanted, present = _changeable(config), _changeable(queue.config)
     changes: dict[str, Any] = {
         n: wanted.get(n) for n in wanted | present if wanted.get(n) != present.get(n)

@@ -57,7 +57,7 @@ async def list_holds(source: PartitionClient, queue: str) -> list[HoldStatus]:
     found: dict[str, HoldStatus] = {}
     for page in await together(partition_state(source, queue, each) for each in partitions):
         rows = {name: (offset, target) for name, offset, target in page.get("holds") or ()}
-        for offset, name, _ in sorted(page["subscriptions"], reverse=True):
+        for offset, name, *_ in sorted(page["subscriptions"], reverse=True):
             if name.startswith(HOLD_PREFIX) and name.endswith(("-0", "-1")):
                 rows[name[:-2]] = (offset, "")
         for name, (offset, target) in rows.items():

@@ -285,7 +285,7 @@ class Mirror:
             return history.assuming(history.current.admitting(previous))
         any_size = history.current._replace(max_message_bytes=MAX_MESSAGE_BYTES)
         rows = page["subscriptions"]
-        settled = min((at for at, name, _ in rows if not name.startswith(HOLD_PREFIX)), default=0)
+        settled = min((at for at, name, *_ in rows if not name.startswith(HOLD_PREFIX)), default=0)
         history = history.assuming(any_size, below=settled)
         return history.assuming(any_size._replace(message_ttl_us=0))
 

@@ -240,7 +240,7 @@ class RepublishingMove:
             if queue.config.get("retain") == "log":
                 ranges, more = [(first, page["end"])], False
             for begin, *row in sorted(page["subscriptions"]):
-                spec = SubscriptionSpec(*row)
+                spec = SubscriptionSpec.of_row(row)
                 if spec.name.startswith(_GUARD) or (more and begin > ranges[-1][1]):
                     continue
                 if spec.filter:  # It was created after the move was checked.

@@ -5,6 +5,8 @@ from itertools import islice
 from typing import Any, Final
 
 from raftq.batch import Buffer
+from raftq.ids import Partition as PartitionNumber
+from raftq.ids import QueueId
 from raftq.machine import Applied, Meta
 from raftq.queue.commands import move
 from raftq.queue.commands.claim import Claim
@@ -115,7 +117,7 @@ def settle_here(
     state: State, meta: Meta, command: Any, handler: Callable[[State, Meta, Any], Result[Any]]
 ) -> Result[Settled | PartlySettled]:
     """Apply one of the `SETTLES` to the partitions that are not in transit, and name the others."""
-    keys = ((item.queue, item.partition) for item in command.items)
+    keys = ((QueueId(item.queue), PartitionNumber(item.partition)) for item in command.items)
     away = dict.fromkeys(key for key in keys if key in state.transits)
     if not away:
         return handler(state, meta, command)

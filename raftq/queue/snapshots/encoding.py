@@ -344,7 +344,7 @@ def _read_standby(values: Any) -> Standby:
         return found
 
     source_queue, subscriptions, committed, last_batch, saved, incoming = values
-    standby = Standby(source_queue, [SubscriptionSpec(*row) for row in subscriptions])
+    standby = Standby(source_queue, [SubscriptionSpec.of_row(row) for row in subscriptions])
     standby.committed, standby.last_batch = committed, tuple(last_batch)
     standby.saved = list(map(generation, saved))
     standby.incoming = incoming and generation(incoming)

@@ -62,7 +62,9 @@ class QueueGrowth:
 
 async def _add_partitions(cluster: Calls, queue: Queue, cursors: list[str]) -> None:
     replies = await cluster.gather([ops.GROUP_SUBSCRIPTIONS(**part) for part in by_group(queue)])
-    subscriptions = [SubscriptionSpec(*row) for reply in replies for row in reply["subscriptions"]]
+    subscriptions = [
+        SubscriptionSpec.of_row(row) for reply in replies for row in reply["subscriptions"]
+    ]
     # A node of release 0.2.0 reports no holds.
     targets = dict(pair for reply in replies for pair in reply.get("holds", ()))
     config = QueueConfig.from_map(queue.config)

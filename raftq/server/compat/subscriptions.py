@@ -20,7 +20,7 @@ async def change_directly(
     cluster: Calls, queue: Queue, change: ops.ChangeSubscription, partitions: Container[int]
 ) -> None:
     """Make the change in these partitions. Raises: WireError."""
-    spec, goal = SubscriptionSpec(*change["spec"]), change["goal"]
+    spec, goal = SubscriptionSpec.of_row(change["spec"]), change["goal"]
 
     def header(partition: Partition) -> bytes:
         if goal in {"create", "complete"}:

@@ -1,7 +1,7 @@
 """Collects from every connected node its copies of some groups. Needs feature level 3."""
 
 from collections.abc import Collection, Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from raftq.host import Group
 from raftq.ids import NOBODY, GroupId, QueueId, ReplicaId
@@ -85,7 +85,7 @@ class ReplicaSurvey:
         for node, reply in replies.items():
             found.copies.extend(Copy(node, *row) for row in reply["copies"])
             for queue, *spec in reply["subscriptions"]:
-                found.subscriptions.setdefault(queue, []).append(SubscriptionSpec(*spec))
+                found.subscriptions.setdefault(queue, []).append(SubscriptionSpec.of_row(spec))
         return found
 
     @serves(ops.SURVEY_REPLICAS)
@@ -100,7 +100,7 @@ class ReplicaSurvey:
         ]
         running = self._context.host.groups
         machines = [running[copy.group].machine for copy in copies if copy.leads]
-        subscriptions = [
+        subscriptions: list[Any] = [
             (queue, *spec.row())
             for machine in machines
             if isinstance(machine, QueueMachine)

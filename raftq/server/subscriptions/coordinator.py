@@ -175,7 +175,7 @@ class _Change:
         self._entropy = call.context.environment.entropy
         self._fields = fields
         self._queue = _queue(call.context, fields["queue"])
-        self.spec = SubscriptionSpec(*fields["spec"])
+        self.spec = SubscriptionSpec.of_row(fields["spec"])
         self._token = 0
         """It is 0 until the first step."""
         partition_count = len(self._queue.groups)
@@ -319,7 +319,7 @@ class _Change:
 
 
 def _existing_spec(surveys: Iterable[ops.SubscriptionSurvey]) -> SubscriptionSpec | None:
-    specs = (SubscriptionSpec(*row) for survey in surveys for row in survey["specs"])
+    specs = (SubscriptionSpec.of_row(row) for survey in surveys for row in survey["specs"])
     return next(specs, None)
 
 

@@ -171,7 +171,7 @@ def _changing(queue: QueueId, name: str) -> Busy:
 def _subscription_commands(
     step: ops.SubscriptionStep, partitions: Iterable[Partition]
 ) -> list[bytes]:
-    spec = SubscriptionSpec(*step["spec"])
+    spec = SubscriptionSpec.of_row(step["spec"])
     action = step["action"]
     if action == "create":
         return [

@@ -55,5 +55,5 @@ async def _confirmed_specs(
         copies = [Copy(*row) for row in survey["copies"]]
         if any(copy.state != "present" or copy.token for copy in copies):
             return {}
-        specs[part["group"]] = SubscriptionSpec(*survey["specs"][0])
+        specs[part["group"]] = SubscriptionSpec.of_row(survey["specs"][0])
     return specs
