@@ -58,6 +58,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         seconds: float,
     ) -> None:
         self._receipts = Receipts([])
+        super().__init__(parts.settling)
         self._parts = parts
         self._router = parts.router
         self._sessions = parts.sessions
