@@ -67,12 +67,17 @@ class RealWorkload:
         self.prefetch_limits: dict[object, object] = {}
         self.queue_ids = dict.fromkeys((plan.name for plan in QUEUES), 0)
         self.producing: collections.Counter[str] = collections.Counter()
+        self.has_filters = False
         self.is_ending = False
         self.is_drained = False
         self.write = history.write
         self._seed = seed
         self._runs: collections.Counter[str] = collections.Counter()
         self._payloads: dict[str, Payloads] = {}
+
+    @property
+    def wall_seconds(self) -> float:
+        return time.time()
 
     def generator(self, name: str) -> random.Random:
         self._runs[name] += 1

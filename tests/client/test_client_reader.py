@@ -105,6 +105,8 @@ def test_a_start_that_is_none(start):
         async with cluster.client() as client:
             with pytest.raises(InvalidArgument, match="start must be"):
                 client.reader("orders", start=start)
+            if start is None:  # It is the default of `subscribe`.
+                return
             with pytest.raises(InvalidArgument, match="start must be"):
                 await client.subscribe("orders", "billing", start=start)
 

@@ -89,7 +89,7 @@ class Command(BaseCommand):
         add("--on-start", help="Call this in each process before its first task.", **named)
         add("--on-stop", help="Call this in each process after its last task.", **named)
         add("--schedule", action="append", metavar="FIELDS", help="As for `raftq worker`.")
-        add("--filter", action="append", metavar="NAME=PATTERN", help="As for `raftq worker`.")
+        add("--filter", dest="filters", action="append", help="As for `raftq worker`.")
         add("--reload", action="store_true", help="For development: restart when code changes.")
         add("--log-json", action="store_true", help="Log JSON lines, unless LOGGING covers raftq.")
         add("--json", action="store_true", help="Print the final counts as JSON.")
@@ -150,7 +150,7 @@ def _prepare(flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = Fa
         [options.queue(name) for name in names],
         url=options.url,
         concurrency=flags["concurrency"],
-        filter=parse_filter_flags(flags["filter"]),
+        filter=parse_filter_flags(flags["filters"]),
         federation=options.federation,
         cluster_options=options.cluster_options,
         middleware=[*map(hook, flags["middleware"] or ())],
