@@ -3,7 +3,7 @@
 import pytest
 
 from raftq.limits import FEATURE_LEVEL
-from raftq.server.admin import message_status
+from raftq.server.admin import forgotten_outcomes
 from raftq.server.handlers.awaited import AwaitedMessages
 from raftq.sim.checks.coverage import ON_A_COPY
 from raftq.sim.checks.status_calls import CANCELLED, CHECKED, FOLDED, WOKEN
@@ -41,13 +41,13 @@ def test_a_short_run():
 
 
 def test_an_outdated_status_is_a_violation(monkeypatch):
-    current, first_answers = message_status.statuses, {}
+    current, first_answers = forgotten_outcomes.statuses, {}
 
     def outdated(partition, subscription, offsets):
         found = zip(offsets, current(partition, subscription, offsets), strict=True)
         return [first_answers.setdefault((partition.queue, at), status) for at, status in found]
 
-    monkeypatch.setattr(message_status, "statuses", outdated)
+    monkeypatch.setattr(forgotten_outcomes, "statuses", outdated)
     plan = Plan(nodes=1, groups=1, features=(READY_CANCELS,), **SHORT)
     for seed in range(10):
         first_answers.clear()
