@@ -59,3 +59,32 @@ def test_a_lost_copy_is_not_matched_beyond_the_kept_ranges(ending, page_ranges, 
                 assert found == {"matched": 40, known: 8, "unverified": 12}
 
     simulate(scenario, members="", outsiders="ab")
+
+
+@pytest.mark.parametrize("kept_ranges", [4, 4_096])
+@pytest.mark.parametrize("delay", [0, 600])
+def test_a_cancelled_message_whose_copy_nobody_wants_is_no_fault(delay, kept_ranges, monkeypatch):
+    monkeypatch.setattr(filtering, "KEPT_RANGES", kept_ranges)
+    monkeypatch.setattr(unsettled, "_PAGE_RANGES", 3)
+
+    async def scenario(world, _):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.create_queue("q", partitions=1, retain="log")
+            await Mirror(a, b, "q").run(once=True)
+            await b.subscribe("q", "x", filter={"type": "x"})
+            await b.unsubscribe("q", "default")
+            headers = [{"type": name} for name in "xz" * 5]
+            oldest = await a.send("q", b"unwanted", delay=delay)
+            for _ in range(4):
+                await a.send_many("q", numbered(10), headers=headers)
+                await Mirror(a, b, "q").run(once=True)
+                await take_all(b, subscription="x")
+            newest = await a.send_many("q", numbered(2), headers=headers[:2], delay=delay)
+            await Mirror(a, b, "q").run(once=True)
+            assert await a.cancel("q", [oldest, *newest], ready=True) == 3
+            assert (await audit(a, b))["behind"] == 1
+            await Mirror(a, b, "q").run(once=True)
+            expected = {"matched": 42, "unverified": 1} if kept_ranges == 4 else {"matched": 43}
+            assert await audit(a, b) == expected
+
+    simulate(scenario, members="", outsiders="ab")

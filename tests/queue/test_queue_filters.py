@@ -208,7 +208,8 @@ def test_only_a_wanted_message_can_be_missed():
     for each in "zazb":
         send(world, each)
     subscribe(world, "later", {"type": "z"})
-    assert undelivered(partition_of(world), 0) == {"ranges": [(1, 2)], "dropped": 1}
+    page = undelivered(partition_of(world), 0)
+    assert (page["ranges"], page["dropped"]) == ([(1, 2)], 1)
 
 
 @pytest.mark.parametrize("retain", ["log", "until_settled"])

@@ -441,3 +441,23 @@ def test_a_mirror_does_not_keep_updating_a_target_with_filters_of_its_own(world)
             assert await follow(client, target, config) is target
 
     world.carry_out(scenario)
+
+
+@pytest.mark.parametrize(
+    "limit",
+    [
+        "operations.MAX_SUBSCRIPTIONS",
+        "filter_rules.MAX_QUEUE_FILTER_BYTES",
+        "filter_rules.MAX_PATTERN_STATES",
+    ],
+)
+def test_a_filter_past_a_limit_of_the_queue_leaves_no_label_or_level(world, limit, monkeypatch):
+    async def scenario(client):
+        await client.create_queue("q", partitions=3)
+        monkeypatch.setattr(f"raftq.queue.administration.{limit}", 1)
+        with pytest.raises(InvalidArgument, match="at most 1 "):
+            await client.subscribe("q", "billing", filter=PAID)
+        assert {machine.level for machine in machines(world)} == {LOG_LEVEL}
+        assert FILTERS_KEY not in (await client.get_queue("q")).config
+
+    world.carry_out(scenario)

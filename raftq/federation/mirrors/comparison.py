@@ -51,6 +51,18 @@ class _Undelivered(NamedTuple):
     certain: set[int]
     uncertain: set[int]
     """One subscription has lost these, and another no longer knows whether it filtered them."""
+    unreceived: set[int]
+    """With filters, all that no subscription is known to get. Those that none wanted are no loss."""
+    forgotten_below: int = 0
+    """An unreceived copy below this offset may have been acknowledged."""
+
+
+def _ending_of(copy: _Message, undelivered: _Undelivered, folded_below: int) -> tuple[bool, bool]:
+    """Whether a copy with no recorded cancellation needs none, and whether that is only assumed."""
+    if copy.offset < folded_below:
+        return True, True
+    is_unreceived = copy.offset in undelivered.unreceived
+    return is_unreceived, is_unreceived and copy.offset < undelivered.forgotten_below
 
 
 def _joined(runs: list[CopiedRun], run: CopiedRun) -> CopiedRun:
@@ -155,24 +167,34 @@ class Comparison:
             target, copy, partition = self._target, self._copy, self._partition
             page = await partition_state(target, copy.name, partition)
             certain = await compat.undelivered(target, copy, partition, range(start, stop), page)
-            return _Undelivered(certain=certain, uncertain=set())
+            return _Undelivered(certain=certain, uncertain=set(), unreceived=set())
         request = ops.UNDELIVERED(start=start, name=self._copy.name, partition=self._partition)
         listed = await PagedRanges(itemgetter("ranges"), start, stop).fetch(self._target, request)
         certain = set[int]().union(*listed.ranges)
-        possible = PagedRanges(lambda page: page.get("possible", ()), start, stop)
-        if any("possible" in page for page in listed.pages):
-            await possible.fetch(self._target, request)
-        return _Undelivered(certain=certain, uncertain=set[int]().union(*possible.ranges) - certain)
+        first_page = listed.pages[0]
+
+        async def offsets_in(field: str) -> set[int]:
+            paged = PagedRanges(lambda page: page.get(field, ()), start, stop)
+            if any(field in page for page in listed.pages):
+                await paged.fetch(self._target, request)
+            return set[int]().union(*paged.ranges)
+
+        return _Undelivered(
+            certain=certain,
+            uncertain=await offsets_in("possible") - certain,
+            unreceived=await offsets_in("unreceived"),
+            forgotten_below=first_page.get("forgotten_below", 0),
+        )
 
     async def _look_up(
         self, copies: dict[int, _Message], undelivered: _Undelivered, folded_below: int
     ) -> Counter[str]:
         """Below `folded_below`, the target may no longer know which copies it discarded."""
         source, queue, partition = self._source, self._original, self._partition
-        ended = undelivered.certain
         found, offsets = Counter[str](), range(min(copies), max(copies) + 1)
         page = await partition_state(source, queue.name, partition)
         history = OptionHistory.read(page, queue.config)
+        source_folded_below = page.get("folded_below", 0)
         cancellations = Cancellations(source, queue.name, partition)
         await cancellations.find(offsets.start, offsets.stop)
         async for stretch in source.stretches(queue, partition, offsets):
@@ -185,9 +207,13 @@ class Comparison:
                     if original.offset in removed or original.offset not in spanned:
                         continue
                     if (copy := copies.pop(original.offset, None)) is not None:
-                        is_withdrawn, has_ended = original.offset in withdrawn, copy.offset in ended
-                        is_withdrawn |= has_ended and original.offset < page.get("folded_below", 0)
-                        has_ended |= is_withdrawn and copy.offset < folded_below
+                        is_withdrawn = original.offset in withdrawn
+                        has_ended = copy.offset in undelivered.certain
+                        is_assumed = False
+                        if has_ended and not is_withdrawn:
+                            is_withdrawn = is_assumed = original.offset < source_folded_below
+                        elif is_withdrawn and not has_ended:
+                            has_ended, is_assumed = _ending_of(copy, undelivered, folded_below)
                         states = {"is_withdrawn": is_withdrawn, "has_ended": has_ended}
                         can_follow = (
                             cancellations.may_be_ready and original.offset in cancellations.pending
@@ -198,9 +224,6 @@ class Comparison:
                             and original.content == copy.content
                         ):
                             finding = "unverified"
-                        is_assumed = is_withdrawn == has_ended and (
-                            original.offset in withdrawn
-                        ) != (copy.offset in ended)
                         found["unverified" if is_assumed and finding == "matched" else finding] += 1
         if copies:
             end = (await source.bounds(queue))[partition].stop

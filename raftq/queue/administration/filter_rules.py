@@ -20,10 +20,7 @@ def refusal(partition: Partition, command: Subscribe) -> InvalidArgument | None:
     if command.expires_us:
         return InvalidArgument("a subscription with a filter cannot expire; omit expires_after")
     known = partition.subscriptions.get(name)
-    if known is None:
-        others = [each.filter for each in partition.subscriptions.values()]
-        return _over_limits([*others, command.filter])
-    if known.filter == command.filter:
+    if known is None or known.filter == command.filter:
         return None
     return InvalidArgument(
         f"subscription {name!r} exists with {'another' if known.filter else 'no'} filter, and a "
@@ -31,7 +28,9 @@ def refusal(partition: Partition, command: Subscribe) -> InvalidArgument | None:
     )
 
 
-def _over_limits(texts: list[str]) -> InvalidArgument | None:
+def over_limits(partition: Partition, filter_text: str) -> InvalidArgument | None:
+    """The error if the partition's filters would be too large with this one."""
+    texts = [*(each.filter for each in partition.subscriptions.values()), filter_text]
     if sum(map(len, texts)) > MAX_QUEUE_FILTER_BYTES:
         return InvalidArgument(
             f"the filters of a queue take at most {MAX_QUEUE_FILTER_BYTES} bytes as JSON; "

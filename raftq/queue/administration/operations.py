@@ -254,6 +254,13 @@ def _dead_letter_all(state: State, meta: Meta, partition: Partition) -> list[Eff
     return effects
 
 
+def no_room_to_subscribe(partition: Partition, filter_text: str) -> InvalidArgument | None:
+    """The error if one more subscription, with this filter or none, would exceed a limit."""
+    if len(partition.subscriptions) >= MAX_SUBSCRIPTIONS:
+        return InvalidArgument(f"a queue has at most {MAX_SUBSCRIPTIONS} subscriptions")
+    return filter_rules.over_limits(partition, filter_text) if filter_text else None
+
+
 def subscribe(state: State, meta: Meta, command: Subscribe) -> Result[Subscribed]:
     partition = state.partitions.get((command.queue, command.partition))
     if partition is None:
@@ -266,8 +273,8 @@ def subscribe(state: State, meta: Meta, command: Subscribe) -> Result[Subscribed
         return Applied(
             still_joining(command.queue, name) if known.is_joining else Subscribed(known.start)
         )
-    if len(partition.subscriptions) >= MAX_SUBSCRIPTIONS:
-        return Applied(InvalidArgument(f"a queue has at most {MAX_SUBSCRIPTIONS} subscriptions"))
+    if refusal := no_room_to_subscribe(partition, command.filter):
+        return Applied(refusal)
     first, next_offset = partition.line.earliest, partition.next_offset
     if start == EARLIEST:
         start = first

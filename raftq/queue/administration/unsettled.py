@@ -163,41 +163,61 @@ def undelivered(partition: Partition, start: int) -> dict[str, Any]:
         parts = [left for part in parts for left in missed.covered(*part)]
     if partition.has_filtered:
         parts = [left for part in parts for left in _unwanted(partition, *part).missing(*part)]
-    if not parts and stop < partition.next_offset:
-        parts = [(stop, stop)]  # The caller continues after the last range.
     overflows = {each: each.discarded.get(OVERFLOW, 0) for each in subscriptions}
     # A filtered subscription counts only the dropped messages that it wanted.
     unfiltered = [count for each, count in overflows.items() if not each.filter]
     dropped = min(unfiltered, default=max(overflows.values()))
-    page = {"ranges": parts[:_PAGE_RANGES], "dropped": dropped}
-    if any(start < each.filtered_from for each in subscriptions):
-        page["possible"] = _possibly_undelivered(partition, start, stop)[:_PAGE_RANGES]
+    page = {"ranges": _page_of(parts, partition, stop), "dropped": dropped}
+    if partition.has_filtered:
+        unreceived = _unreceived(partition, start, stop)
+        page["unreceived"] = _page_of(list(unreceived), partition, stop)
+        forgotten_below = max(each.filtered_from for each in subscriptions)
+        if start < forgotten_below:
+            lost = _lost(partition, start, stop)
+            possible = [part for each in lost for part in unreceived.covered(*each)]
+            page["possible"] = _page_of(possible, partition, stop)
+            page["forgotten_below"] = forgotten_below
     return page
 
 
-def _possibly_undelivered(partition: Partition, start: int, stop: int) -> list[tuple[int, int]]:
-    """The messages in [start, stop) that a subscription has lost, and that no other is known to get.
+def _page_of(
+    parts: list[tuple[int, int]], partition: Partition, stop: int
+) -> list[tuple[int, int]]:
+    """The first of the ranges that were found below `stop`."""
+    if not parts and stop < partition.next_offset:
+        return [(stop, stop)]  # The caller continues after the last range.
+    return parts[:_PAGE_RANGES]
+
+
+def _unreceived(partition: Partition, start: int, stop: int) -> RangeSet:
+    """The messages in [start, stop) that no subscription is known to get.
 
     Below its `filtered_from`, a subscription cannot tell whether it acknowledged or filtered a message.
     """
+    unreceived = RangeSet()
+    if start < stop:
+        unreceived.add(start, stop)
+    for subscription in partition.subscriptions.values():
+        for low, high in _missed(partition, subscription, start, stop).missing(start, stop):
+            known_from = min(max(low, subscription.filtered_from), high)
+            for part in subscription.finished.missing(low, known_from):
+                unreceived.take(*part)
+            if known_from < high:
+                unreceived.take(known_from, high)
+    return unreceived
+
+
+def _lost(partition: Partition, start: int, stop: int) -> RangeSet:
+    """The messages in [start, stop) that the queue has ended for a subscription that wanted them."""
     lost = RangeSet()
-    received: list[tuple[int, int]] = []
     for subscription in partition.subscriptions.values():
         missed = _missed(partition, subscription, start, stop)
-        for low, high in missed.missing(start, stop):
-            known_from = min(max(low, subscription.filtered_from), high)
-            received += subscription.finished.missing(low, known_from)
-            received.append((known_from, high))
         for reason in FILTERED, SETTLED_BEFORE:
             for part in subscription.discarded_ranges.get(reason, RangeSet()).covered(start, stop):
                 missed.take(*part)
         for part in missed.covered(max(start, subscription.start), stop):
             lost.include(*part)
-    for part in received:
-        lost.take(*part)
-    if not lost and stop < partition.next_offset:
-        return [(stop, stop)]  # The caller continues after the last range.
-    return list(lost)
+    return lost
 
 
 def _unwanted(partition: Partition, start: int, stop: int) -> RangeSet:

@@ -34,10 +34,10 @@ from raftq.errors import (
     RaftqError,
 )
 from raftq.host import Group
-from raftq.ids import QueueId
+from raftq.ids import Partition, QueueId
 from raftq.metadata import Queue
 from raftq.metadata.commands import UpdateQueue
-from raftq.queue.administration.operations import still_joining
+from raftq.queue.administration.operations import no_room_to_subscribe, still_joining
 from raftq.queue_options import SubscriptionSpec
 from raftq.server.compat.subscriptions import change_directly
 from raftq.server.context import NodeContext
@@ -241,6 +241,7 @@ class _Change:
         if self.spec.filter:
             cluster = self._call.context.host.identity.cluster
             check_not_federated(self._call.metadata, cluster, self._queue)
+            self._check_room()
         was_filtered = any(survey.get("was_filtered") for survey in surveys)
         was_filtered |= filter_label.has_name(self._latest_queue().config, self.spec.name)
         if was_filtered and self._fields.get("is_implicit"):  # Rule 4.
@@ -249,6 +250,14 @@ class _Change:
                 "existed, and a receive does not create one that may have had a filter; "
                 "subscribe again, with the filter if it needs one"
             )
+
+    def _check_room(self) -> None:
+        """Refuse a filter past the queue's limits before it changes the label and the level for good."""
+        first = self._call.machine.partition_state(self._queue.queue, Partition(0))
+        if first is None or self.spec.name in first.subscriptions:
+            return
+        if refusal := no_room_to_subscribe(first, self.spec.filter):
+            raise refusal
 
     def _latest_queue(self) -> Queue:
         return _queue(self._call.context, self._queue.queue)

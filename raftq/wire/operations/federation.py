@@ -339,15 +339,18 @@ ready messages of the partition may have been cancelled. Release 0.2.0 has none 
 class Undelivered(TypedDict):
     ranges: list[OffsetRange]
     dropped: int
+    unreceived: NotRequired[list[OffsetRange]]
     possible: NotRequired[list[OffsetRange]]
+    forgotten_below: NotRequired[int]
 
 
 UNDELIVERED = Operation(
     "undelivered", FromOffset, Undelivered, "receive", "partition leader", linearizable=True
 )
 """One page of the messages that no subscription gets, and how many overflow has ever discarded.
-`possible` is present where a subscription has forgotten which messages it filtered. It lists those that one
-subscription has lost and no other is known to get, and is paged on its own."""
+With filters, `unreceived` lists all that no subscription is known to get, including the unwanted ones.
+Below `forgotten_below`, a subscription has forgotten which messages it filtered. There `possible` lists the
+unreceived messages that a subscription has lost. Each list is paged on its own."""
 
 OfHold = TypedDict("OfHold", {"name": QueueName, "hold": Word})
 
