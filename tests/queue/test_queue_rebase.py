@@ -24,7 +24,7 @@ FIELDS = {
     "Partition": (
         "dedup evicted producers subscriptions timers traits",
         (
-            "arrival available backlog config cursors digest epoch examined_to folding holds is_fair "
+            "arrival available backlog config cursors digest epoch examined_to filters folding holds is_fair "
             "is_opted_in is_plain is_untouched journal last_move lease_keys limits line missing_target "
             "number origins queue saved sealed sizes strongest_codec version versions"
         ),
@@ -32,6 +32,7 @@ FIELDS = {
     "Timers": ("arrivals lifetimes scheduled", "retention_us"),
     "Backlog": ("", "_laggards _sizes _subscriptions message_bytes messages unevictable"),
     "FoldProgress": ("", "fold_from is_folding refold_from"),
+    "Filters": ("", "deleted matcher needs_subscribe unmatched"),
     "OffsetLine": (
         "",
         (
@@ -42,7 +43,7 @@ FIELDS = {
     "Subscription": (
         "check_at dead delayed in_flight lease_requests ready_queue sweep_at sweeps throttle used",
         (
-            "available delayed_messages discarded discarded_ranges expires_us finished "
+            "available delayed_messages discarded discarded_ranges expires_us filter filtered_from finished "
             "folded in_flight_messages name released settled slot start"
         ),
     ),
