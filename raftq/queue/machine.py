@@ -137,6 +137,7 @@ _NUMBERED: Final[dict[int, Callable[[State, Meta, Any], Result[StoredReply]]]] =
     layout.PURGE_DEAD: operations.purge_dead,
     layout.CANCEL: cancelling.cancel,
     layout.CANCEL_READY: cancelling.cancel,
+    layout.CANCEL_FILTERED: cancelling.cancel,
     layout.SET_CURSOR: operations.set_cursor,
 }
 """Session commands. Their replies are stored for retries, so their error texts are snapshot data."""
@@ -151,6 +152,7 @@ _WITHOUT_SESSION: Final = frozenset(
         layout.PURGE_DEAD,
         layout.CANCEL,
         layout.CANCEL_READY,
+        layout.CANCEL_FILTERED,
         layout.SET_CURSOR,
     )
 )

@@ -31,7 +31,13 @@ from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.queue.commands.lead import SetLead, encode_set_lead
 from raftq.queue.commands.losses import DiscardLost, encode_discard_lost
 from raftq.queue.commands.move import Move, OpenGuest, encode_move, encode_open_guest
-from raftq.queue.commands.offsets import Cancel, SetCursor, encode_cancel, encode_set_cursor
+from raftq.queue.commands.offsets import (
+    Cancel,
+    SetCursor,
+    encode_cancel,
+    encode_cancel_filtered,
+    encode_set_cursor,
+)
 from raftq.queue.commands.reader import check, decode
 from raftq.queue.commands.restart import RestartPartition, encode_restart_partition
 from raftq.queue.commands.retention import (
@@ -87,6 +93,7 @@ SHIPMENT = Shipment(9, 1, 2**33)
 
 PAST = RELEASE._replace(ranges=(ReleasedRange(7, 2, 0, 9, OUTCOMES, 2**41, 3),), passes=True)
 REMOVAL = removal.RemoveMessages(7, 3, 2, "key_deleted", 4, 2**40, 2**41, ((5, 9), (2**40, 2**41)))
+NINE = ("default", *"abcdefgh")
 HEADERS = {
     "tick": commands.encode_tick(),
     "configure": commands.encode_configure(7, 3, 2**33, LIMITED),
@@ -101,6 +108,9 @@ HEADERS = {
     "subscribe_latest": commands.encode_subscribe(BY, **WHERE, start="latest"),
     "subscribe_offset": commands.encode_subscribe(BY, **WHERE, start=2**40),
     "subscribe_expires": commands.encode_subscribe(BY, **WHERE, expires_us=2**40),
+    "cancel_filtered": encode_cancel_filtered(
+        BY, queue=7, partition=3, names=NINE, masks={5: 1, 6: 1, 7: 257, 9: 257}
+    ),
     "cancel_ready": encode_cancel(BY, queue=7, partition=3, offsets=[5], ready=True),
     "cancel": encode_cancel(BY, queue=7, partition=3, offsets=[5, 2**40, 6]),
     "set_cursor": encode_set_cursor(BY, queue=7, partition=3, cursor="audit", offset=2**40),
@@ -166,6 +176,7 @@ MEANINGS = {
     "subscribe_latest": commands.Subscribe(By(*BY), 7, 3, "billing", "latest"),
     "subscribe_offset": commands.Subscribe(By(*BY), 7, 3, "billing", 2**40),
     "subscribe_expires": commands.Subscribe(By(*BY), 7, 3, "billing", "earliest", 2**40),
+    "cancel_filtered": Cancel(By(*BY), 7, 3, ((5, 7), (7, 8), (9, 10)), True, NINE, (1, 257, 257)),
     "cancel_ready": Cancel(By(*BY), 7, 3, ((5, 6),), ready=True),
     "cancel": Cancel(By(*BY), 7, 3, ((5, 7), (2**40, 2**40 + 1))),
     "set_cursor": SetCursor(By(*BY), 7, 3, "audit", 2**40),

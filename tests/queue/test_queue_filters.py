@@ -15,7 +15,7 @@ from raftq.queue.administration import operations
 from raftq.queue.administration.unsettled import undelivered
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.core import encode_add_partition
-from raftq.queue.commands.offsets import encode_cancel
+from raftq.queue.commands.offsets import encode_cancel, encode_cancel_filtered
 from raftq.queue.commands.restart import encode_restart_partition
 from raftq.queue.effects import Available
 from raftq.queue.producing import filtering
@@ -139,6 +139,16 @@ def test_large_acks_free_what_overlapping_subscriptions_have_finished():
     for name in reversed(names):
         assert drain(client, name) == [at for at, each in enumerate(types) if each in name]
     assert world.partition().needed_from == len(types)
+
+
+def test_a_cancel_does_not_believe_that_a_subscription_without_a_filter_has_filtered():
+    world = topic(by_type("a") | {"all": None})
+    send(world, "a")
+    assert drain(Client(world), "all") == [0]
+    cancel = encode_cancel_filtered(
+        commands.SESSIONLESS, queue=QUEUE, partition=0, names=["a", "all"], masks={0: 0b01}
+    )
+    assert world.apply(cancel).count == 0
 
 
 def test_a_message_that_others_have_filtered_can_be_cancelled():

@@ -370,6 +370,43 @@ def test_the_status_of_old_messages_of_a_log_comes_from_their_headers(world, mon
     world.carry_out(scenario)
 
 
+@pytest.mark.parametrize("options", [{}, {"compression": "zstd"}, {"partitions": 3}], ids=str)
+def test_an_old_message_is_cancelled_unless_a_subscription_has_had_it(world, monkeypatch, options):
+    async def scenario(client):
+        await client.create_queue("q", **options)
+        before = await client.send("q", b"without headers")
+        await client.subscribe("q", "billing", filter=PAID)
+        receipts = await send_mixed(client)
+        for _ in range(3):
+            await drain(client)
+            await send_mixed(client)
+        for _ in range(2):
+            assert await client.cancel("q", [before, *receipts, (0, 9_999)], ready=True) == 41
+        found = await client.message_status("q", list(receipts))
+        assert [each.reason or each.state for each in found] == ["ready", *["cancelled"] * 2] * 20
+
+    monkeypatch.setattr(filtering, "KEPT_RANGES", 4)
+    world.carry_out(scenario)
+
+
+def test_an_old_message_that_was_redriven_ends_when_its_key_is_deleted_again(world, monkeypatch):
+    async def scenario(client):
+        await create_topic(client, retain="log", index_keys=True)
+        await client.subscribe("q", "refunds", filter={"type": "refund"})
+        for _ in range(4):
+            await send_mixed(client)
+            await drain(client)
+        [letter] = await client.receive("q", subscription="refunds", max_messages=1)
+        await letter.nack(reject=True)
+        await client.delete_key("q", letter.key)
+        assert (await client.redrive("q", subscription="refunds")).count == 1
+        await client.delete_key("q", letter.key)
+        assert await drain(client, "refunds") == set(KEYS[4::3])
+
+    monkeypatch.setattr(filtering, "KEPT_RANGES", 4)
+    world.carry_out(scenario)
+
+
 def test_long_headers_cannot_stall_a_node(world):
     async def scenario(client):
         await client.create_queue("q")

@@ -1,4 +1,4 @@
-"""Applies CANCEL and CANCEL_READY, which discard chosen messages in all subscriptions.
+"""Applies the cancel commands, which discard chosen messages in all subscriptions.
 
 Sessions store their errors as replies. Those texts are therefore snapshot data, and must not change.
 """
@@ -37,7 +37,7 @@ def cancel(state: State, _: Meta, command: Cancel) -> Result[Purged]:
         for start, stop in list(partition.timers.scheduled.waiting.covered(*part)):
             _discard(state, partition, start, stop)
     if command.ready:
-        for start, stop in waiting_everywhere(partition, union(command.ranges)):
+        for start, stop in waiting_everywhere(partition, command):
             if _discard(state, partition, start, stop):
                 partition.cursors[READY_CANCELS_MARKER] = _MARKER_OFFSET
     cancelled = RangeSet()
@@ -61,15 +61,18 @@ def _discard(state: State, partition: Partition, start: int, stop: int) -> bool:
     return has_discarded
 
 
-def waiting_everywhere(partition: Partition, chosen: RangeSet) -> list[tuple[int, int]]:
+def waiting_everywhere(partition: Partition, command: Cancel) -> list[tuple[int, int]]:
     """The chosen offsets that no subscription has in flight or has finished.
 
     A message that one subscription has in flight must stay in all of them. Annulling it would make it
     expire when it is requeued, and the reply would count a message that a handler is working on.
     """
+    chosen = union(command.ranges)
     too_late = RangeSet()
     for subscription in partition.subscriptions.values():
-        for start, stop in (*_in_flight(subscription, chosen), *_finished(subscription, chosen)):
+        # Since the leader matched, a name may have passed to a subscription without a filter.
+        wanted = union(command.ranges_for(subscription.name)) if subscription.filter else chosen
+        for start, stop in (*_in_flight(subscription, chosen), *_finished(subscription, wanted)):
             too_late.include(start, stop)
     return [part for start, stop in chosen for part in too_late.missing(start, stop)]
 

@@ -21,6 +21,8 @@ All little-endian. Every header begins with its kind and the format version. PUB
     REDRIVE      | queue u32 | partition u32 | flags u8 (1 dry run) | limit u32 | names | ranges
       the first name is the subscription, the second, if any, the reason; a range: start u64 | stop u64
     CANCEL, CANCEL_READY  | queue u32 | partition u32 | count ranges
+    CANCEL_FILTERED  as CANCEL | names | count masks
+      a mask:    one bit for each name, rounded up to bytes; it is clear if that subscription filtered the range
     SET_CURSOR   | queue u32 | partition u32 | gone u8 | offset u64 | names
 
     DELIVER      kind, version, names u16, count u32 | takers | partitions u32... | names
@@ -137,6 +139,7 @@ REMOVE_MESSAGES: Final = 69
 FORGET_KEYS: Final = 70
 SET_ERASURE: Final = 71
 SUBSCRIBE_FILTERED: Final = 72
+CANCEL_FILTERED: Final = 73
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -163,6 +166,7 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     FORGET_KEYS: levels.REMOVAL,
     SET_ERASURE: levels.ERASURE,
     SUBSCRIBE_FILTERED: levels.FILTERS,
+    CANCEL_FILTERED: levels.FILTERS,
 }
 """The rule that a kind of command needs, if not `levels.BASE`."""
 

@@ -44,7 +44,7 @@ from raftq.queue.commands.item_columns import ITEMS_MIN, items_from, read_column
 from raftq.queue.commands.lead import SetLead, read_set_lead
 from raftq.queue.commands.losses import DiscardLost, read_discard_lost
 from raftq.queue.commands.move import Move, OpenGuest, read_move, read_open_guest
-from raftq.queue.commands.offsets import Cancel, SetCursor
+from raftq.queue.commands.offsets import Cancel, SetCursor, mask_bytes
 from raftq.queue.commands.origin import By
 from raftq.queue.commands.packing import OFFSET_MAX, check_end, exactly, read_names, unpacked
 from raftq.queue.commands.restart import RestartPartition
@@ -282,6 +282,20 @@ def _read_cancel(header: bytes) -> Cancel:
     return Cancel(_by(values), QueueId(queue), Partition(partition), ranges, ready=ready)
 
 
+def _read_cancel_filtered(header: bytes) -> Cancel:
+    _, _, name_count, range_count, *_ = unpacked(layout.BY_STRUCT, header)
+    ranges_start = layout.BY_STRUCT.size + layout.WHERE_STRUCT.size
+    names_start = ranges_start + range_count * layout.RANGE_STRUCT.size
+    command = _read_cancel(header[:names_start])
+    (_default, *names), masks_start = read_names(header, names_start, name_count)
+    width = mask_bytes(name_count)
+    if not names or len(header) - masks_start != range_count * width:
+        raise ProtocolError("a filtered cancel needs subscriptions, and one mask for each range")
+    starts = range(masks_start, len(header), width)
+    masks = tuple(int.from_bytes(header[start : start + width], "little") for start in starts)
+    return command._replace(ready=True, names=tuple(names), masks=masks)
+
+
 def _ranges(encoded: bytes) -> tuple[tuple[int, int], ...]:
     ranges = tuple(layout.RANGE_STRUCT.iter_unpack(encoded))
     for start, stop in ranges:
@@ -458,6 +472,7 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.PURGE_DEAD: _on_one(core.PurgeDead),
     layout.CANCEL: _read_cancel,
     layout.CANCEL_READY: _read_cancel,
+    layout.CANCEL_FILTERED: _read_cancel_filtered,
     layout.SET_CURSOR: _read_set_cursor,
     layout.RELEASE_HISTORY: read_release_history,
     layout.RELEASE_PAST: read_release_history,

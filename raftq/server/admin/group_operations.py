@@ -15,6 +15,7 @@ from raftq.ids import Micros, Partition, QueueId
 from raftq.limits import MAX_RECONFIGURED_MESSAGES
 from raftq.metadata.replies import Unfinished
 from raftq.queue.administration.withholding import can_withhold_expired
+from raftq.queue.commands.layout import CANCEL_READY
 from raftq.queue.commands.reader import decode
 from raftq.queue.commands.sweep import PURGE, STARTS, Sweep
 from raftq.queue.machine import QueueMachine
@@ -34,6 +35,7 @@ from raftq.server.routing.locks import Locks
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import check_available, check_count, hosted
 from raftq.server.stats.logs import cursor_lags
+from raftq.server.subscriptions.cancels import with_matches
 from raftq.wire import operations as ops
 from raftq.wire.cbor import MAX_ITEMS
 from raftq.wire.cursors import RESERVED_PREFIXES
@@ -73,6 +75,8 @@ async def _propose(call: ServerCall, fields: ops.Propose) -> ops.Count:
             _check_partition_count(call.machine, fields)
             return {"count": 0}
     await activate_for_command(call, fields["header"])
+    if fields["header"].startswith(bytes([CANCEL_READY])):
+        fields = fields | {"header": await with_matches(call.group, fields["header"])}
     reply = await _apply(call, fields)
     # Not getattr: every reply is a tuple, and has a `count` method.
     return {"count": reply.count if isinstance(reply, Purged | Redriven) else 0}

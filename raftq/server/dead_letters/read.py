@@ -5,12 +5,12 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from raftq.batch import KEEPS_AGE, Batch, HeaderValue
-from raftq.errors import Corrupted, ProtocolError, ReplicaDamaged
+from raftq.errors import ProtocolError
 from raftq.host import Group
 from raftq.ids import Offset, Partition, QueueId
 from raftq.queue.state.dead_letters import DeadLetter
 from raftq.server.handlers.delivered_batches import cut_out
-from raftq.storage.reading import StoredBatch
+from raftq.server.replicas.batches import batch_at
 from raftq.wire import operations as ops
 
 
@@ -22,20 +22,8 @@ def dead_letter_reply(
     Raises: ReplicaDamaged, Corrupted.
     """
     offset = Offset(letter.offset)
-    first, data = cut_out(_batch_of(group, queue, partition, offset), offset, offset + 1)
+    first, data = cut_out(batch_at(group, queue, partition, offset), offset, offset + 1)
     return {**_fields(partition, letter), "batch": bytes(data), "position": offset - first}
-
-
-def _batch_of(group: Group, queue: QueueId, partition: Partition, offset: Offset) -> StoredBatch:
-    """Raises: ReplicaDamaged, which clients retry on the next leader."""
-    problem = f"offset {offset} of partition {partition} cannot be read here"
-    try:
-        found = group.log.batches(queue, partition, offset, Offset(offset + 1), 1)
-    except (Corrupted, OSError) as error:
-        raise ReplicaDamaged(f"{problem}: {error}") from error
-    if not found:
-        raise ReplicaDamaged(problem)
-    return found[0]
 
 
 def _fields(partition: Partition, letter: DeadLetter) -> ops.LetterFacts:
@@ -62,7 +50,7 @@ def read_letters(
     position = 0
     while position < len(letters):
         first = Offset(letters[position].offset)
-        found = _batch_of(group, queue, partition, first)
+        found = batch_at(group, queue, partition, first)
         stored, base = Batch(memoryview(found.data)), found.base_offset
         end = bisect_left(letters, base + stored.count, key=lambda letter: letter.offset)
         part = first - base, letters[end - 1].offset + 1 - base

@@ -30,8 +30,9 @@ from raftq.host.background import BackgroundAllowance
 from raftq.queue.administration import removal
 from raftq.queue.administration.cancelling import waiting_everywhere
 from raftq.queue.administration.withholding import withholding_command
-from raftq.queue.commands.offsets import encode_cancel
+from raftq.queue.commands.offsets import Cancel, encode_cancel
 from raftq.queue.commands.origin import SESSIONLESS
+from raftq.queue.commands.reader import decode
 from raftq.queue.commands.removal import encode_forget_keys, encode_remove_messages
 from raftq.queue.commands.sweep import CLOSE, POLL, PURGE_DEAD, Sweep, encode_sweep
 from raftq.queue.replies import Removed, Swept
@@ -43,6 +44,7 @@ from raftq.server.keys.lookup import KeyLookup
 from raftq.server.keys.pacing import Result, Search, reserve_turn, run_in_turns
 from raftq.server.keys.superseded import Window
 from raftq.server.routing.eager import Signal
+from raftq.server.subscriptions.cancels import with_matches
 
 _WRITES_PER_RANGE: Final = 4
 """Removing one range costs about as much as appending this many small messages."""
@@ -168,18 +170,20 @@ class Plan:
     async def cancel(self, offsets: Sequence[int]) -> None:
         """Discard those of the messages that wait in every subscription."""
         partition = self._partition
-        waiting = waiting_everywhere(partition, union((offset, offset + 1) for offset in offsets))
-        if not waiting:
-            return
-        await self._activate_level()
-        command = encode_cancel(
+        header = encode_cancel(
             SESSIONLESS,
             queue=partition.queue,
             partition=partition.number,
-            offsets=chain.from_iterable(starmap(range, waiting)),
+            offsets=offsets,
             ready=True,
         )
-        await self._propose([command])
+        self._check()
+        header = await with_matches(self._group, header)
+        command = decode(header)
+        assert isinstance(command, Cancel)
+        if waiting_everywhere(partition, command):
+            await self._activate_level()
+            await self._propose([header])
 
     async def supersede(self, window: Window) -> None:
         """Remove the superseded messages of a window, and record the progress."""

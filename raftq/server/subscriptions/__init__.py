@@ -10,6 +10,7 @@ partition has a copy, keep them, and otherwise delete the pending ones. See deci
     existing      recognizes a complete subscription while a group is down
     filtered      checks a requested filter
     filter_label  remembers in the metadata which names have had a filter
+    cancels       tells a cancel which subscriptions have filtered its messages
     copies        a group's part in a change
     plan          chooses the next step; pure
     pending       the cursor that marks a copy as pending

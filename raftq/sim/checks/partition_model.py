@@ -218,6 +218,8 @@ class PartitionModel:
             message = subscription.messages.get(offset)
             if message is not None and (message.is_unacked or message.ended):
                 return False
+            if offset in subscription.unwanted:
+                continue
             if subscription.expires or self.may_end_unsettled(subscription, offset):
                 return False
         return True
