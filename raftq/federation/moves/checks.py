@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 
 from raftq.batch import Batch, encode
 from raftq.client.partitions import StoredBatch
+from raftq.client.reading.absent import united
 from raftq.client.results import QueueDescription
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, QueueExists
@@ -294,12 +295,5 @@ class _PartitionCheck:
 
 def _overlap(left: list[range], right: list[range]) -> list[range]:
     """The intersection of two ascending lists of disjoint ranges."""
-    found, at = [], 0
-    for each in left:
-        while at < len(right) and right[at].start < each.stop:
-            if common := range(max(each.start, right[at].start), min(each.stop, right[at].stop)):
-                found.append(common)
-            if right[at].stop > each.stop:
-                break
-            at += 1
-    return found
+    offsets = united((each.start, each.stop) for each in right)
+    return [range(*part) for each in left for part in offsets.covered(each.start, each.stop)]

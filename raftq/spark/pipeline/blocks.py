@@ -209,10 +209,8 @@ def _runs_in(stretch: Stretch) -> list[range]:
         (base_offset, base_offset + batch.read_header(data).count)
         for _, base_offset, _, data in fields_of(stretch.batches)
     )
-    return [
-        range(max(start, stretch.offsets.start), min(stop, stretch.offsets.stop))
-        for start, stop in (stored | stretch.removed).overlapping(stretch.offsets).ranges
-    ]
+    runs = (stored | stretch.removed).covered(stretch.offsets.start, stretch.offsets.stop)
+    return [range(start, stop) for start, stop in runs]
 
 
 def _sparse_blocks(stretch: Stretch, run: range) -> Iterator[pa.RecordBatch]:
