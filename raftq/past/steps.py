@@ -60,13 +60,16 @@ class Load(NamedTuple):
     rows: int
 
 
-def portions(items: Iterable[Item], measure: Callable[[Item], Load]) -> list[list[Item]]:
+def portions(
+    items: Iterable[Item], measure: Callable[[Item], Load], limit: Load | None = None
+) -> list[list[Item]]:
     """Split the items, in order, into one list for each task. An oversized item gets its own task."""
+    limit = limit or Load(size=TASK_BYTES, rows=TASK_ROWS)
     tasks: list[list[Item]] = []
     filled = 0.0  # The last task is full at 1.
     for item in items:
         load = measure(item)
-        share = max(load.size / TASK_BYTES, load.rows / TASK_ROWS)
+        share = max(load.size / limit.size, load.rows / limit.rows)
         if not tasks or filled + share > 1:
             tasks.append([])
             filled = 0.0

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 from raftq.errors import Corrupted
 from raftq.ids import METADATA_GROUP
 from raftq.limits import MIB
+from raftq.past import steps
 from raftq.past.catalog import Catalog, read_catalog
 from raftq.past.directory import Chains, entry_at
 from raftq.past.inventory import NodeFiles, ReplicaFiles, data_directories, local_nodes, scan
@@ -230,17 +231,8 @@ def portions(
 
 def pack(chunks: Iterable[Chunk]) -> list[LogPortion]:
     """Pack chunks into tasks, keeping their order."""
-    packed: list[LogPortion] = []
-    waiting: LogPortion = []
-    load = 0.0
-    for chunk in chunks:
-        share = max(chunk.size / PORTION_BYTES, chunk.rows / PORTION_ENTRIES)
-        if waiting and load + share > 1:
-            packed.append(waiting)
-            waiting, load = [], 0.0
-        waiting.append(chunk)
-        load += share
-    return [*packed, waiting] if waiting else packed
+    limit = steps.Load(size=PORTION_BYTES, rows=PORTION_ENTRIES)
+    return steps.portions(chunks, lambda chunk: steps.Load(chunk.size, chunk.rows), limit)
 
 
 def by_group(planned: Iterable[Planned]) -> dict[int, list[Planned]]:
