@@ -24,7 +24,7 @@ from raftq.spark.opening import open_source
 from raftq.spark.paths import local_path, source_path
 from raftq.spark.report import AUDITS, AuditReport, AuditSummary, Finding
 from raftq.spark.session import is_local, session
-from raftq.spark.tasks import IN_PROCESS, Tasks
+from raftq.spark.tasks import IN_PROCESS, Tasks, no_progress
 from raftq.spark.time_span import Moment
 
 if TYPE_CHECKING:
@@ -43,10 +43,6 @@ _PACKAGES: Final = ("numpy", "pyarrow")
 Paths = str | Path | Iterable[str | Path]
 Progress = Callable[[str, int, int], None]
 """Called with the step that begins, the steps done, and their total."""
-
-
-def _no_progress(_step: str, _done: int, _total: int) -> None:
-    pass
 
 
 class _Audit(Protocol):
@@ -87,7 +83,7 @@ def audit(
     master: str = "local[2]",
     only: Sequence[str] | None = None,
     machine_entries_max: int = MACHINE_ENTRIES_MAX,
-    progress: Progress = _no_progress,
+    progress: Progress = no_progress,
     allow_partial: bool = False,
     backup: str | None = None,
     ledger_is_before_cut: bool = False,
@@ -169,7 +165,7 @@ def audit_with(
     ledger_is_complete: bool = False,
     only: Sequence[str] | None = None,
     machine_entries_max: int = MACHINE_ENTRIES_MAX,
-    progress: Progress = _no_progress,
+    progress: Progress = no_progress,
     allow_partial: bool = False,
     backup: str | None = None,
     ledger_is_before_cut: bool = False,

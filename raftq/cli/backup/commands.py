@@ -114,8 +114,7 @@ def _warn_of_incomplete(manifest: Manifest, *, as_json: bool) -> None:
 
 
 def _summary(manifest: Manifest) -> str:
-    count = len(manifest.queues)
-    return f"{count} queue{'' if count == 1 else 's'}, {_mib(manifest.size)}"
+    return f"{counted(len(manifest.queues), 'queue')}, {_mib(manifest.size)}"
 
 
 @app.command()

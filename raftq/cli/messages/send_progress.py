@@ -20,6 +20,7 @@ from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import PendingReceipt, Receipt
 from raftq.env.stdio import survive_broken_pipe
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
+from raftq.plurals import counted
 
 POSITIONS_SHOWN: Final = 3
 """How many scheduled messages the hint for cancelling names; --json names all."""
@@ -106,8 +107,7 @@ class SendProgress:
         if self._duplicates:
             more = f"; {self._duplicates} of them had been sent before{more}"
         if not self.as_json:
-            plural = "s" * (self.sent != 1)
-            print_note(f"{prefix}sent {self.sent} message{plural} to {self.queue}{more}")
+            print_note(f"{prefix}sent {counted(self.sent, 'message')} to {self.queue}{more}")
 
     def print_cancel_hint(self) -> None:
         if 0 < len(self._positions) <= POSITIONS_SHOWN:
