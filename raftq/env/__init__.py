@@ -6,6 +6,7 @@ simulator (`raftq.sim`). The modules here are the real implementations:
     clock, entropy, boot          time, randomness and the machine's boot id
     disk, aio, disk_threads       the data directory, and background syncs by Linux AIO or threads
     lookups                       whether files exist, without hiding I/O errors
+    syncing                       a blocking sync of a file or directory, by path
     spool                         a reader's overflow into a temporary file
     secret_files                  files with passwords, tokens, keys and certificates
     descriptors, owner            the open-file limit; ownership of files that root creates

@@ -8,6 +8,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from raftq.env.syncing import sync_path
+
 _NO_HARD_LINKS: Final = frozenset(
     {errno.EPERM, errno.EACCES, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EXDEV}
 )
@@ -64,7 +66,7 @@ class DirectoryStore:
         path = self._path / name
         with _staged(path, data) as temporary:
             temporary.replace(path)
-        _sync(path.parent)
+        sync_path(path.parent)
 
     def create(self, name: str, data: bytes) -> None:
         path = self._path / name
@@ -73,7 +75,7 @@ class DirectoryStore:
         if not is_new and path.read_bytes() != data:
             raise FileExistsError(errno.EEXIST, "File exists with other contents", str(path))
         # A retry syncs too, because the first attempt may have been killed before it did.
-        _sync(path.parent)
+        sync_path(path.parent)
 
     def delete(self, name: str) -> None:
         self.delete_all([name])
@@ -85,7 +87,7 @@ class DirectoryStore:
                 path.unlink()
                 changed.add(path.parent)
         for directory in changed:
-            _sync(directory)
+            sync_path(directory)
 
 
 @contextmanager
@@ -135,12 +137,4 @@ def _create_directory(path: Path) -> None:
     if not path.is_dir():
         _create_directory(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)
-        _sync(path.parent)
-
-
-def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        sync_path(path.parent)

@@ -11,6 +11,7 @@ import typer
 from raftq.client.transport.url import default_admin_password
 from raftq.env.owner import make_directories, owner_of
 from raftq.env.secret_files import decode_secret, read_file
+from raftq.env.syncing import sync_path
 
 
 def read_password(path: str | Path) -> str:
@@ -59,8 +60,4 @@ def _create_secret(path: Path, secret: str) -> None:
         print(secret, file=file, flush=True)
         os.fsync(file.fileno())
     Path(file.name).replace(path)
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    sync_path(path.parent)

@@ -12,7 +12,6 @@ For S3, a file is written to an unnamed local one and then uploaded.
 
 import asyncio
 import errno
-import os
 import re
 import secrets
 import tempfile
@@ -31,6 +30,7 @@ import pyarrow.parquet as pq
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.absent import Absent, OffsetSet, united
 from raftq.env.lookups import entries, is_present
+from raftq.env.syncing import sync_path
 from raftq.errors import Corrupted, InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.limits import MAX_PARTITIONS, MIB, SECOND
 from raftq.queue.config import check_queue_name
@@ -153,19 +153,11 @@ def remove_unfinished(root: Path) -> None:
 
 def _commit(temporary: Path, final: Path) -> None:
     final.parent.mkdir(parents=True, exist_ok=True)
-    _sync(temporary)
+    sync_path(temporary)
     temporary.replace(final)
     for directory in final.parents:
         if directory.is_relative_to(temporary.parent):
-            _sync(directory)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+            sync_path(directory)
 
 
 class ExportedFile(NamedTuple):
