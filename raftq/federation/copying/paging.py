@@ -27,18 +27,9 @@ class PagedRanges:
 
     async def fetch(self, client: PartitionClient, request: ops.Call[Any]) -> Self:
         """Request the pages from a cluster. Each request gets its own `start`."""
-        while self._has_more():
+        while self._stop is None or self._start < self._stop:
             self._add(await client.call(ops.Call(request, start=self._start)))
         return self
-
-    def read(self, page_at: Callable[[int], Any]) -> Self:
-        """Take the pages from a state machine in this process."""
-        while self._has_more():
-            self._add(page_at(self._start))
-        return self
-
-    def _has_more(self) -> bool:
-        return self._stop is None or self._start < self._stop
 
     def _add(self, page: Any) -> None:
         stop = self._stop = page["end"] if self._stop is None else self._stop
