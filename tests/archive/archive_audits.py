@@ -17,7 +17,7 @@ def planned(store, now=2**62, **options):
         now=now,
         **options,
     )
-    return lambda: job.run(IN_PROCESS, no_progress, allow_partial=False)
+    return lambda: job.run(IN_PROCESS, no_progress)
 
 
 def audit(store, **options):

@@ -8,6 +8,7 @@ fails the demo.
 import hashlib
 from array import array
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Final
@@ -65,7 +66,6 @@ class Rebuild:
         self.files: dict[bytes, RebuiltFile] = {}
         self.duplicated = 0
         self.redelivered = 0
-        self.stale = 0
 
     def take(self, messages: list[Message]) -> None:
         """Record received messages."""
@@ -107,8 +107,6 @@ async def consume(client: AsyncClient, queue: str, rebuild: Rebuild) -> None:
         if not messages:
             continue
         rebuild.take(messages)
-        try:
+        # Stale messages will be redelivered, and `take` checks that their delivery count is higher.
+        with suppress(StaleReceipt):
             await client.ack(messages)
-        except StaleReceipt as error:
-            # They will be redelivered, and `take` checks that their delivery count is higher.
-            rebuild.stale += len(error.failed)

@@ -31,7 +31,6 @@ class Window(NamedTuple):
 class Discontinuity(NamedTuple):
     """An interval that does not continue the one before it. The archive is in doubt from `since` to `until`."""
 
-    group: int
     text: str
     since: int
     until: int
@@ -98,7 +97,7 @@ def _discontinuity(
             f"group {interval.group}: the intervals before {utc(interval.since)} are missing, "
             "and no prune explains it"
         )
-        return Discontinuity(interval.group, text, since=0, until=interval.since)
+        return Discontinuity(text, since=0, until=interval.since)
     if interval.after is not None:
         return _recorded_break(previous, interval, interval.after)
     if previous is None or previous.end == interval.start:
@@ -116,7 +115,6 @@ def _recorded_break(previous: Interval | None, interval: Interval, after: Break)
         resumes_at = max(last_seen_at, interval.since, interval.first_time)
         span = Span(interval.group, "lost", since=last_seen_at, until=resumes_at)
     return Discontinuity(
-        group=interval.group,
         text=describe_break(interval, after),
         # A fork can begin at an earlier entry, and puts all that followed that entry in doubt.
         since=min(last_seen_at, interval.since),
@@ -135,9 +133,8 @@ def _unrecorded_break(previous: Interval, interval: Interval) -> Discontinuity:
             f"entries {end.index + 1} to {interval.start.index}"
         )
         gap = Span(group, "gap", since=end.log_time, until=interval.since)
-        return Discontinuity(group, text, since=gap.since, until=gap.until, span=gap)
+        return Discontinuity(text, since=gap.since, until=gap.until, span=gap)
     return Discontinuity(
-        group=group,
         text=f"group {group}: interval {interval.number} does not begin where the one before it ends",
         since=min(end.log_time, interval.since),
         until=max(end.log_time, interval.since),

@@ -44,7 +44,7 @@ def cut_at_unseen_forks(parts: Sequence[Part]) -> Survivors:
                     "were lost, as after a forced recovery or a restore"
                 )
                 until = max(part.interval.since, lost.log_time + 1)
-                losses.append(Discontinuity(part.group, text, since=lost.log_time, until=until))
+                losses.append(Discontinuity(text, since=lost.log_time, until=until))
         kept.append(part)
     return Survivors(kept, losses)
 

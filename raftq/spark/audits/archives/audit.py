@@ -154,7 +154,7 @@ class ArchiveAudit:
         size = sum(file.size for part in may_be_read for file in part.interval.files)
         return size < SMALL_BYTES
 
-    def run(self, tasks: Tasks, progress: _Progress, *, allow_partial: bool = False) -> AuditReport:
+    def run(self, tasks: Tasks, progress: _Progress) -> AuditReport:
         joined = self._join_despite_changes(tasks, progress)
         if any(checked.outcome.is_missing for checked in self._checked.values()):
             # A prune during the audit must not be reported as a gap.
@@ -183,7 +183,6 @@ class ArchiveAudit:
             coverage=coverage,
             activity=joined.activity.rows(names),
             archive=timeline,
-            allow_partial=allow_partial,
             queue_names=names,
         )
 
