@@ -8,7 +8,7 @@ python outbox.py relay &
 raftq worker outbox:post --queue payments &
 python outbox.py pay ada 1250
 
-docs/guide/exactly-once.md explains the design.
+docs/reference/outbox.md explains the design.
 """
 
 import argparse

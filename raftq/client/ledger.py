@@ -1,7 +1,7 @@
 """The ledger: a client's record of acknowledged publishes, which `raftq audit` checks.
 
 A ledger is JSON lines: a header, then one row per acknowledged range of offsets. Further headers
-may follow, so ledgers can be appended to and concatenated. `docs/guide/audit.md` has the format.
+may follow, so ledgers can be appended to and concatenated. `docs/reference/audit.md` has the format.
 """
 
 import json

@@ -35,7 +35,7 @@ The layers, highest first. Each component gets the `NodeContext` and the lower c
 
 Invariants:
 
-1. A node does not interpret message bodies, and decodes headers only to forward dead letters. The
+1. A node does not interpret message bodies, and decodes headers only for filters and dead letters. The
    leader verifies each batch before it proposes it.
 2. Every request gets exactly one response: its result, or an error with a truthful `outcome`.
 3. Watches, timers and connections are volatile. State that must survive the node is in a log.

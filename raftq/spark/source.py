@@ -4,7 +4,7 @@
     spark.read.format("raftq").option("queue", "orders").option("replicas", "one").load("data")
     read_table(spark, ["data"], "batches", ["node", "queue", "base_offset", "count"])
 
-`docs/guide/audit.md` lists the tables and options of file reads.
+`docs/reference/audit.md` lists the tables and options of file reads.
 """
 
 import json
