@@ -103,7 +103,9 @@ def test_distinct_ids_are_not_decoded():
 
 
 def test_the_cache_changes_no_result_whichever_byte_differs():
-    matcher = BatchMatcher([encode_filter({"h": "a.*"}), encode_filter({"k": 300}), ""])
+    texts = [encode_filter({"h": "a.*"}), encode_filter({"k": 300}), ""]
+    matcher = BatchMatcher(texts)
+    uncached = Matcher(texts)
     known = encode_headers(
         {"i": "id", "h": "a.b", "j": "é", "k": 300, "l": b"x", "m": -300, "n": None}
     )
@@ -114,5 +116,5 @@ def test_the_cache_changes_no_result_whichever_byte_differs():
         except ProtocolError:
             headers = {}
         masks, _, error = matcher.match_all([known, changed])
-        assert masks == [0b111, matcher.match(headers)]
+        assert masks == [0b111, uncached.match(headers)]
         assert (error is None) == bool(headers)

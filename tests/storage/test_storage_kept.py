@@ -84,11 +84,14 @@ def test_overlapping_pieces_read_as_one_list(seed):
 
 def test_every_flipped_byte_is_noticed_and_none_is_served():
     sound = directory_of([TWO])
-    assert opened(sound).is_complete(base=50, kept_after=0)
+    files = opened(sound)
+    assert not files.problems
+    assert not files.excluded
+    assert files.manifest.complete_through >= 50
     for name, data in sound.items():
         for at in range(len(data)):
             files = opened(sound | {name: data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]})
             for damage in filter(None, map(files.verify, files.pieces(KEY, 0, 1_000))):
                 files.exclude(damage)
-            assert not files.is_complete(base=50, kept_after=0)
+            assert files.problems or files.excluded
             assert all(each in TWO for each in read(files))

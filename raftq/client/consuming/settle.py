@@ -203,7 +203,6 @@ class Settling:
         self._lazy_requests = 0
         self._sessions = sessions
         self.allow = sessions.allow
-        self._outside = outside
         self._seconds = seconds
         self.reattached = sessions.reattached
 

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from functools import cached_property, lru_cache
 from typing import Final, NamedTuple
 
-from raftq.batch import Headers, decode_headers, significant_bits
+from raftq.batch import decode_headers, significant_bits
 from raftq.errors import ProtocolError
 from raftq.filters import Matcher
 
@@ -79,10 +79,6 @@ class BatchMatcher:
     def _matcher(self) -> Matcher:
         """It is compiled on first use, because a restore adds the subscriptions one by one."""
         return _compile(self._texts)
-
-    def match(self, headers: Headers) -> int:
-        """The mask of the subscriptions that want a message with these headers."""
-        return self._matcher.match(headers)
 
     def match_all(self, encoded: Sequence[bytes], most: int = sys.maxsize) -> Matches:
         """Match each message's encoded headers. After more than `most` steps it gives up, without masks."""

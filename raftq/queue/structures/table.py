@@ -94,7 +94,3 @@ class Table:
 
     def number(self, at: int) -> int:
         return self._numbers[at]
-
-    def numbers(self) -> list[int]:
-        """The numbers of all rows, ascending."""
-        return [self._numbers[at] for at in self.positions()]

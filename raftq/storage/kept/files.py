@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from raftq.errors import Corrupted
-from raftq.ids import Index, Micros, Offset, Partition, QueueId
+from raftq.ids import Micros, Offset, Partition, QueueId
 from raftq.storage import small_file
 from raftq.storage.kept import format as formats
 from raftq.storage.kept.format import MANIFEST, KeptFile, Key, Manifest, Piece, Table, file_name
@@ -399,13 +399,3 @@ class KeptFiles:
                         return Offset(table.stops[row])
             stop = min(stop, piece.start)
         return Offset(0)
-
-    def is_complete(self, *, base: Index, kept_after: Index | None) -> bool:
-        """Whether a stopped replica, whose log starts after entry `base`, had every batch that it needs.
-
-        No entry up to `kept_after` has a needed batch. None means that no deleted entry had one.
-        """
-        if self.problems or self.excluded:
-            return False
-        copied_through = 0 if self.manifest is None else self.manifest.complete_through
-        return kept_after is None or base <= max(kept_after, copied_through)
