@@ -12,7 +12,7 @@ from raftq.queue.administration.queries import DEAD, DELAYED, IN_FLIGHT, READY
 from raftq.queue.administration.statuses import statuses
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
-from raftq.queue.structures.spans import Attempt, Span
+from raftq.queue.structures.spans import Attempt, Span, last_error
 
 HELD: Final = (READY, DELAYED, IN_FLIGHT, DEAD)
 PAGE_ROWS: Final = 500
@@ -104,7 +104,7 @@ def _tried(subscription: Subscription, state: str, start: int, stop: int) -> Ite
                 delivery_count=dead.delivery_count,
                 failures=failures_before_death(dead.delivery_count, dead.history),
                 reason=dead.reason,
-                error=dead.error or _last_error(dead.history),
+                error=dead.error or last_error(dead.history),
                 attempts=dead.history,
             )
 
@@ -117,10 +117,6 @@ def _detail(span: Span, state: str, until: int) -> Detail:
         delivery_count=span.delivery_count,
         failures=span.failures,
         until=until,
-        error=_last_error(span.history),
+        error=last_error(span.history),
         attempts=span.history,
     )
-
-
-def _last_error(history: tuple[Attempt, ...]) -> str:
-    return next((each.error for each in reversed(history) if each.error), "")

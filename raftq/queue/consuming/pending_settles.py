@@ -72,8 +72,7 @@ class PendingSettles:
         for item in items:
             key = (layout.ACK, item.delivery)
             ranges = self._ranges.setdefault(key, RangeSet())
-            for part in list(ranges.missing(item.start, item.stop)):
-                ranges.add(*part)
+            ranges.include(item.start, item.stop)
             self._found(key, index)
 
     def applied(self, index: Index) -> None:

@@ -32,7 +32,7 @@ from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.suspects import EXPIRED, INTERRUPTED
-from raftq.queue.structures.spans import HISTORY_ATTEMPTS, Attempt, Span, cut
+from raftq.queue.structures.spans import HISTORY_ATTEMPTS, Attempt, Span, cut, last_error
 
 NACKED = "nacked"
 RELEASED = "released"
@@ -218,7 +218,7 @@ def dead_letter(
     start, stop, delivery_count, _, history = span
     if not error:
         # An expiry has no error text, so keep the last one that a consumer reported.
-        error = next((attempt.error for attempt in reversed(history) if attempt.error), "")
+        error = last_error(history)
     dead = DeadSpan(start, stop, reason, error, delivery_count, now, history)
     subscription.dead.add(dead)
     partition.record("dead", subscription, start, stop, reason, (0, 0, delivery_count))

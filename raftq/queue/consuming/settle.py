@@ -137,8 +137,7 @@ def mark_started(state: State, _: Meta, command: Start) -> Result[Settled]:
         stale += stale_parts(item, found)
         if held is not None and held.flight.started is not None:
             for span in found:
-                for start, stop in list(held.flight.started.missing(span.start, span.stop)):
-                    held.flight.started.add(start, stop)
+                held.flight.started.include(span.start, span.stop)
     return Applied(_reply(stale))
 
 

@@ -148,9 +148,7 @@ class ByTime:
         self._by_time.discard(self._timed(whole))
         self._by_time.add(self._timed(outside))
         found = list(_spans(inside))
-        for part in list(self.unsorted.covered(start, stop)):
-            self.unsorted.remove(*part)
-            found.append(Span(*part, 0, 0, ()))
+        found += [Span(*part, 0, 0, ()) for part in self.unsorted.take(start, stop)]
         self.messages -= sum([span.stop - span.start for span in found])
         return sorted(found, key=START)
 

@@ -445,9 +445,7 @@ class FairQueue:
 
     def withdraw(self, start: int, stop: int) -> list[Span]:
         found = self.ready.withdraw(start, stop)
-        postponed = list(self.postponed.covered(start, stop))
-        for part in postponed:
-            self.postponed.remove(*part)
+        postponed = self.postponed.take(start, stop)
         for low, high in [span[:2] for span in found] + postponed:
             self._unlist(low, high)
         return found

@@ -290,8 +290,7 @@ class OffsetLine:
         """Prevent these messages from being delivered, even to a later subscription."""
         if self.annulled is empties.RANGES:
             self.annulled = RangeSet()
-        for part in list(self.annulled.missing(start, stop)):
-            self.annulled.add(*part)
+        self.annulled.include(start, stop)
 
     def reinstate(self, start: int, stop: int) -> None:
         """Undo `annul`."""

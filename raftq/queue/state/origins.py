@@ -56,8 +56,7 @@ class Origins:
         """Keep the records of a subscription that is being removed."""
         for reason, known in self.annulled.items():
             for start, stop in subscription.discarded_ranges.get(reason, ()):
-                for part in list(known.missing(start, stop)):
-                    known.add(*part)
+                known.include(start, stop)
 
     def fold(
         self,

@@ -109,6 +109,10 @@ def not_taken(taken: list[Span], start: int, stop: int) -> list[tuple[int, int]]
     return gaps
 
 
+def last_error(history: tuple[Attempt, ...]) -> str:
+    return next((each.error for each in reversed(history) if each.error), "")
+
+
 def read_history(attempts: Any) -> tuple[Attempt, ...]:
     """Decode attempts from a snapshot."""
     return tuple(Attempt(*attempt) for attempt in attempts)

@@ -17,7 +17,7 @@ from raftq.queue.consuming.requeueing import NACKED
 from raftq.queue.state.dead_letters import DeadLetters
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
-from raftq.queue.structures.spans import Span
+from raftq.queue.structures.spans import Span, last_error
 from raftq.server.stats.rates import WINDOW_SECONDS
 
 # The alert RaftqQueueFailing in deploy/prometheus/alerts.yml has the same thresholds.
@@ -58,7 +58,7 @@ class Failures:
         self.retrying += round(scale * _messages(retries))
         self.repeating += round(scale * _messages(repeating))
         for span in retries:
-            if error := next((each.error for each in reversed(span.history) if each.error), ""):
+            if error := last_error(span.history):
                 self.errors[error[:ERROR_LENGTH_MAX]] += round(scale * _messages([span]))
 
     def add_deaths(self, dead: DeadLetters, since: int) -> None:
