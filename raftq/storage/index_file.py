@@ -28,7 +28,7 @@ Rule 2. An index is never synced, never required, and never a reason to delete a
 import sys
 from array import array
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from struct import Struct
 from struct import error as StructError  # noqa: N812 - it is a class, only named like a module.
@@ -221,11 +221,8 @@ def save(disk: Disk, directory: str, sequence: int, data: bytes) -> None:
     try:
         if name in disk.names(directory):
             disk.remove(path)
-        file = disk.open(path, create=True)
-        try:
+        with closing(disk.open(path, create=True)) as file:
             file.write(0, (data,))
-        finally:
-            file.close()
     except OSError:
         pass
 

@@ -5,6 +5,7 @@ because a hole may have been discarded and overwritten while its repair was in f
 """
 
 from collections.abc import Callable
+from contextlib import closing
 from typing import Protocol
 
 from raftq.env import Disk, File
@@ -72,11 +73,8 @@ class Patches:
         return problems
 
     def _read(self, name: str) -> Patch:
-        file = self._disk.open(f"{self._directory}/{name}")
-        try:
+        with closing(self._disk.open(f"{self._directory}/{name}")) as file:
             return read(file, incarnation=self._incarnation)
-        finally:
-            file.close()
 
     # --- Verifying ----------------------------------------------------------------------------
 

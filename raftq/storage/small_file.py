@@ -11,6 +11,7 @@ syncs the directory, so a crash leaves either the old content or the new.
 """
 
 from collections.abc import Callable
+from contextlib import closing
 from struct import Struct
 from typing import Final
 
@@ -70,12 +71,9 @@ def save(disk: Disk, path: str, payload: bytes) -> None:
     name = temporary.rpartition("/")[2]
     if name in disk.names(directory):
         disk.remove(temporary)
-    file = disk.open(temporary, create=True)
-    try:
+    with closing(disk.open(temporary, create=True)) as file:
         file.write(0, (encode(payload),))
         file.sync_now()
-    finally:
-        file.close()
     disk.rename(temporary, path)
     disk.sync_directory(directory)
 
@@ -127,7 +125,5 @@ def load(disk: Disk, path: str) -> bytes | None:
         file = disk.open(path)
     except FileNotFoundError:
         return None
-    try:
+    with closing(file):
         return decode(file.read(0, MAX_PAYLOAD_BYTES + 64), path)
-    finally:
-        file.close()

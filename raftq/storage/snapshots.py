@@ -21,6 +21,7 @@ few older ones for replaying history (`old_snapshots.py`).
 """
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from functools import partial
 from struct import Struct
 from typing import Final
@@ -460,12 +461,9 @@ class SnapshotStore:
 
     def slices(self, index: Index) -> Iterator[bytes]:
         """The slices of the snapshot at `index`. Raises: Corrupted, OSError."""
-        file = self._disk.open(self._path(snapshot_name(index)))
-        try:
+        with closing(self._disk.open(self._path(snapshot_name(index)))) as file:
             _, position = read_header(file, self.incarnation)
             yield from body_slices(file, position)
-        finally:
-            file.close()
 
     def read_bytes(self, index: Index, position: int, length: int) -> tuple[bytes, bool]:
         """A chunk of the body for a peer, and whether it is the last.

@@ -226,7 +226,9 @@ def test_a_crash_anywhere_in_a_rejoin_leaves_old_or_new(step):
             recover.finish(environment)
             identity, _ = recover.examine(environment)
             rows = manifest.load(disk)
-            log = recover._open(environment, "group-1", rows[1].incarnation or identity.incarnation)
+            log = recover.open_log(
+                environment, "group-1", rows[1].incarnation or identity.incarnation
+            )
             log.close()
             assert log.last_index
             assert not log.is_amnesiac

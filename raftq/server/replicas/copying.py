@@ -162,18 +162,21 @@ def _copy_body(old: File, position: int, new: File, at: int) -> None:
         at += len(data)
 
 
+def open_log(environment: Environment, directory: str, incarnation: int) -> GroupLog:
+    return GroupLog.open(
+        environment.disk,
+        environment.clock,
+        directory,
+        incarnation=incarnation,
+        boot=environment.boot,
+    )
+
+
 def _append(
     environment: Environment, target: str, incarnation: int, stored: Replica, chunk: list[Entry]
 ) -> None:
     """Reopening the log for each portion costs a segment, but never waits for a preallocated one."""
-    log = GroupLog.open(
-        environment.disk,
-        environment.clock,
-        target,
-        incarnation=incarnation,
-        boot=environment.boot,
-    )
-    with closing(log):
+    with closing(open_log(environment, target, incarnation)) as log:
         last_term = chunk[-1].term if chunk else log.term(log.last_index)
         last_chain = chunk[-1].chain if chunk else log.chain(log.last_index)
         last_index = chunk[-1].index if chunk else log.last_index

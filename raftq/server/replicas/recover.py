@@ -77,7 +77,7 @@ from raftq.raft.entry import COMMANDS, MEMBERSHIP, Command
 from raftq.raft.log import RaftLog
 from raftq.server.replicas import manifest, rejoin
 from raftq.server.replicas.appending import append_entry
-from raftq.server.replicas.copying import copy_log
+from raftq.server.replicas.copying import copy_log, open_log
 from raftq.server.replicas.inspection import ReplicaReport, inspect_all, inspect_replica
 from raftq.server.replicas.manifest import ManifestEntry, amnesia_path
 from raftq.storage import small_file
@@ -319,7 +319,7 @@ def _prepare_directory(
             )
         top = disk.names("")
     elif aside not in top:
-        with closing(_open(environment, directory, old)) as log:
+        with closing(open_log(environment, directory, old)) as log:
             is_amnesiac = log.is_amnesiac
         if not is_amnesiac:
             return old
@@ -333,16 +333,6 @@ def _prepare_directory(
     return row.incarnation
 
 
-def _open(environment: Environment, directory: str, incarnation: int) -> GroupLog:
-    return GroupLog.open(
-        environment.disk,
-        environment.clock,
-        directory,
-        incarnation=incarnation,
-        boot=environment.boot,
-    )
-
-
 def _force(
     environment: Environment,
     identity: Identity,
@@ -354,7 +344,7 @@ def _force(
     """Append the entry that makes the replica the only voter, unless the log has it already."""
     disk, directory = environment.disk, group_directory(row.group)
     losses = inspect_replica(disk, row.group, row.replica).losses
-    with closing(_open(environment, directory, incarnation)) as log:
+    with closing(open_log(environment, directory, incarnation)) as log:
         known = RaftLog(log)
         if row.replica not in known.membership.voters:
             is_damaged = log.holes or log.contradictions or log.needs_snapshot or known.damaged
@@ -374,7 +364,7 @@ def _force(
             )
     lost = losses.ranges if row.group in decision.incomplete else ()
     for at in range(0, len(lost), _ENTRY_RANGES):
-        with closing(_open(environment, directory, incarnation)) as log:
+        with closing(open_log(environment, directory, incarnation)) as log:
             _discard(log, lost[at : at + _ENTRY_RANGES])
     if "amnesiac" in disk.names(directory):
         disk.remove(amnesia_path(row.group))
