@@ -86,6 +86,10 @@ class Definition(Declaration):
                 "a task with a schedule cannot be unique; to keep ticks from piling up, use expires"
             )
 
+    @property
+    def needs_dedup_window(self) -> bool:
+        return self.unique is not None or super().needs_dedup_window
+
     def unique_id(
         self, queue_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> str | None:

@@ -24,6 +24,7 @@ from raftq.client.client import BaseClient
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import Conflict, QueueNotFound
+from raftq.failures import UNKNOWN_TASK
 from raftq.jobs.core.queues import Outgoing, TaskQueues
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import Registry
@@ -114,9 +115,12 @@ class UniqueSender:
 
         A job whose last attempt has died with its worker waits only to be dead-lettered. It has more
         deliveries than its task's limit. A remote task's limit is unknown, and counts as 1.
+        A job that waits for a newer worker may be a call of an older version, which never runs.
         """
         queue = self._queues.settings.queue(sent.outgoing.queue_name)
         [status] = await self._client.message_status(queue, sent.receipt)
+        if status.error.startswith(UNKNOWN_TASK):
+            return False
         task = self._tasks.get(sent.outgoing.call.task)
         limit = 1 if task is None else task.options.delivery_limit
         may_be_spent = limit is not None and status.delivery_count > limit

@@ -5,6 +5,7 @@ import shlex
 
 import jobs_world as world
 import pytest
+from support.waiting import until
 from typer.testing import CliRunner
 
 from raftq.cli.main import app as command_line
@@ -91,3 +92,20 @@ def test_the_advised_commands_remove_every_difference_that_can_go(
     [left] = start_worker(jobs, caplog).splitlines()
     assert left.endswith("'key'. Only a new queue can have the wanted partitions, fair, ordering")
     assert client.get_queue(f"{prefix}default").options["labels"]["raftq-jobs"] == prefix
+
+
+def test_a_unique_job_that_no_longer_fits_its_task_absorbs_no_call(create):
+    stale = declare(create(), unique="{account}").enqueue("acme")
+    jobs = create()
+    task = jobs.task(name="task", unique="{account}")(lambda account, language: None)
+    with world.working(jobs):
+        until(lambda: "does not take this call" in stale.status().error)
+    fresh = task.enqueue("acme", "de")
+    assert fresh.id != stale.id
+    assert task.enqueue("acme", "de").id == fresh.id
+
+
+def test_a_worker_warns_of_a_queue_that_refuses_a_unique_task(jobs, client, prefix, caplog):
+    client.create_queue(f"{prefix}default", priorities=10)
+    declare(jobs, unique="{account}")
+    assert "--dedup-window 86400`" in start_worker(jobs, caplog)

@@ -161,6 +161,6 @@ def _task_problems(
             highest = max(each.options.delivery_limit or 0 for each in tasks)
             advice = how_to_change(queue, {"delivery_limit": highest})
             yield f"has a delivery_limit of {limit}, so {task.name} cannot have its {wanted}. {advice}"
-        if task.options.dedup_id and not queue.config.get("dedup_window_us"):
+        if task.needs_dedup_window and not queue.config.get("dedup_window_us"):
             advice = how_to_change(queue, {"dedup_window": DEDUP_SECONDS_MIN})
-            yield f"has no dedup_window, so it refuses {task.name}, which has a dedup_id. {advice}"
+            yield f"has no dedup_window, so it refuses {task.name}, which has a dedup_id or is unique. {advice}"

@@ -83,6 +83,10 @@ class Declaration:
     takes_context: bool = False
     """Its first argument is not part of the call."""
 
+    @property
+    def needs_dedup_window(self) -> bool:
+        return self.options.dedup_id is not None
+
     def check_templates(self) -> None:
         """Raises: InvalidArgument if a template names an argument that the task does not take."""
         for name in _TEMPLATES:
