@@ -5,11 +5,19 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftq.calls.reading import call_in
-from raftq.calls.seen import RESULTS_LOG, SeenJob, forwarded, in_own_queue, origin_of, state_of
+from raftq.calls.seen import (
+    RESULTS_LOG,
+    SeenJob,
+    died_as_job,
+    forwarded,
+    in_own_queue,
+    origin_of,
+    state_of,
+)
 from raftq.client.client import AsyncClient
 from raftq.client.held import Detail, Held, HeldMessages
 from raftq.client.options import OFFSET_MAX
-from raftq.errors import AccessDenied, InvalidQueueName, QueueNotFound
+from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
 
 _TRIED: Final = {"dead": ("dead",), "retrying": ("delayed", "ready"), "running": ("in_flight",)}
 """The states of jobs that a leader lists without walking the backlog, each with those of their messages."""
@@ -114,7 +122,7 @@ class JobScan:
         try:
             messages = await HeldMessages.open(self.client, target)
             await messages.detail_at(0, 0)  # This checks the right to receive.
-        except QueueNotFound:
+        except (QueueNotFound, InvalidArgument):  # It may have no default subscription.
             return []
         except AccessDenied:
             self.denied.append(target)
@@ -137,7 +145,7 @@ class JobScan:
         origin = origin_of(held.message)
         is_parked = origin is not None and state_of(held.detail) == "ready"
         if origin and is_parked and await self._target_of(origin.queue) == held.message.queue:
-            return forwarded(call, held, origin)
+            return forwarded(call, held, origin) if died_as_job(held.message) else None
         return in_own_queue(call, held)
 
     async def fill(

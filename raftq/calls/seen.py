@@ -9,9 +9,9 @@ from raftq.calls.reading import call_in, cause_of_death
 from raftq.client.held import Detail, Held
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
-from raftq.client.results import Attempt, DeadLetter
+from raftq.client.results import DEFAULT_SUBSCRIPTION, Attempt, DeadLetter
 from raftq.endings import CANCELLED, FORMER_DEAD_LETTERS
-from raftq.failures import failures_before_death, is_failure
+from raftq.failures import UNKNOWN_TASK, failures_before_death, is_failure
 
 STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
 """Those of a job that its queue still holds."""
@@ -95,13 +95,17 @@ class SeenJob(NamedTuple):
         ended = self.detail.delivery_count - (self.state == "running")
         first = max(ended - len(attempts), 0) + 1
         return [
-            (
-                number,
-                _OUTCOMES.get(each.outcome, each.outcome) if is_failure(each) else "requeued",
-                each,
-            )
-            for number, each in enumerate(attempts, first)
+            (first + index, self._outcome_of(each, later=attempts[index + 1 :]), each)
+            for index, each in enumerate(attempts)
         ]
+
+    def _outcome_of(self, attempt: Attempt, *, later: tuple[Attempt, ...]) -> str:
+        """A wait for a newer worker has an error too, so only the count of failures tells it from one."""
+        is_counted = sum(map(is_failure, later)) < self.detail.failures
+        has_waited = attempt.error.startswith(UNKNOWN_TASK) and not is_counted
+        if has_waited or not is_failure(attempt):
+            return "requeued"
+        return _OUTCOMES.get(attempt.outcome, attempt.outcome)
 
 
 def state_of(detail: Detail) -> str:
@@ -128,6 +132,12 @@ def origin_of(message: BaseMessage) -> Place | None:
         case [str(queue), int(partition), int(offset)]:
             return Place(queue, partition, offset)
     return None
+
+
+def died_as_job(letter: BaseMessage) -> bool:
+    """Whether it died in the workers' subscription. A death in another says nothing about the job."""
+    subscription = letter.headers.get(DEAD_HEADER + "subscription", DEFAULT_SUBSCRIPTION)
+    return subscription == DEFAULT_SUBSCRIPTION
 
 
 def forwarded(call: Call, held: Held, origin: Place) -> SeenJob:

@@ -303,3 +303,47 @@ def test_an_old_dead_job_is_retried_after_those_around_it_are_forgotten(world):
         assert (await change_all(client, "retry", "a")).changed == 1
 
     world.carry_out(scenario)
+
+
+def test_the_dead_letter_of_another_subscription_is_no_dead_job(world):
+    async def scenario(client):
+        await client.create_queue("parked")
+        await client.create_queue("q", dead_letter_queue="parked")
+        await client.subscribe("q", "audit")
+        await client.send("q", body("a", 0))
+        await client.ack(await client.receive("q", wait=5))
+        await client.nack(await client.receive("q", subscription="audit", wait=5), reject=True)
+        await asyncio.sleep(5)
+        assert await listed(client) == []
+        assert (await change_all(client, "retry", "a")).changed == 0
+        assert (await client.describe_queue("parked")).ready == 1
+
+    world.carry_out(scenario)
+
+
+def test_jobs_are_found_although_the_dead_letter_queue_has_no_default_subscription(world):
+    async def scenario(client):
+        await client.create_queue("parked")
+        await client.subscribe("parked", "alerts")
+        await client.unsubscribe("parked", "default")
+        await client.create_queue("q", dead_letter_queue="parked")
+        await client.send_many("q", [body("a", 0), body("a", 1)])
+        await fail(client, reject=True)
+        await asyncio.sleep(5)
+        assert [job.state for job in await listed(client)] == ["ready"]
+        assert (await find_job(client, id_of(0), None)).seen.cause == "forwarded"
+
+    world.carry_out(scenario)
+
+
+def test_a_wait_for_a_newer_worker_is_no_failed_attempt(world):
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.send("q", body("a", 0))
+        for counts, outcomes in ((False, ["requeued"]), (True, ["requeued", "failed"])):
+            messages = await client.receive("q", wait=5)
+            await client.nack(messages, reason="UnknownTask: 'a'", count=counts)
+            job = (await find_job(client, id_of(0), None)).seen
+            assert [outcome for _, outcome, _ in job.numbered_attempts()] == outcomes
+
+    world.carry_out(scenario)
