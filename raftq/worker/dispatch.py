@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
@@ -637,7 +638,10 @@ def _log_ending(consumer: PolledConsumer, job: Job, report: JobReport, reason: O
 def _log_retry(consumer: PolledConsumer, job: Job, reason: str, delay: float) -> None:
     """With a `delay` of 0, the queue applies its own backoff, and draws the jitter."""
     first_us = consumer.info.config.get("backoff_us", 0)
-    if delay or not first_us:
+    expires_at = job.options.expires_at
+    if expires_at is not None and expires_at <= time.time() + delay:
+        failures.log_expiry(job.label, reason)
+    elif delay or not first_us:
         failures.log_retry(job.label, reason, delay, is_exact=True)
     else:
         backoff = Backoff(first=first_us / SECOND_US, limit=BACKOFF_MICROS_MAX / SECOND_US)

@@ -105,6 +105,17 @@ def log_retry(label: JobLabel, error: str, seconds: float, *, is_exact: bool) ->
     )
 
 
+def log_expiry(label: JobLabel, error: str) -> None:
+    """No worker sees the expiry itself, so this is the job's last line."""
+    error = _shown(error)
+    log.error(
+        "%s failed, and expires before its next attempt: %s",
+        str(label),
+        error,
+        extra=label.extra(error=error),
+    )
+
+
 def log_death(label: JobLabel, error: str, *, is_rejected: bool) -> None:
     error = _shown(error)
     cause = "rejected" if is_rejected else "delivery_limit"

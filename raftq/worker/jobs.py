@@ -46,6 +46,8 @@ class JobOptions(NamedTuple):
     """The queue's `backoff` doubles only up to the worker's `max_backoff`."""
     delivery_limit: int | None = None
     """The task's own, for the log."""
+    expires_at: float | None = None
+    """When its time to live ends, in seconds since 1970, for the log."""
 
 
 @dataclass(slots=True)

@@ -271,3 +271,13 @@ def test_an_invalid_nack_fails_only_its_job(jobs, caplog, how):
         until(lambda: noted)
     [death] = deaths(caplog)
     assert death.error.startswith("InvalidArgument")
+
+
+@pytest.mark.parametrize(
+    ("expires", "line"),
+    [("20m", "failed, and expires before its next attempt"), ("2h", "failed; next attempt in")],
+)
+def test_the_log_promises_no_attempt_after_the_expiry(jobs, caplog, expires, line):
+    job = jobs.task(name="charge", expires=expires, backoff="1h")(fail).enqueue(17)
+    jobs.worker(burst=True).run()
+    assert f"(job {job.id}, attempt 1 of 30) {line}" in caplog.text

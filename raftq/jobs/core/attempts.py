@@ -44,6 +44,7 @@ def job_options(
     except MalformedTask:
         return JobOptions(caps_queue_backoff=caps_queue_backoff)
     options = options_of(call)
+    expires_at = _expiry_after_delivery(call, message)
     return JobOptions(
         name=call.task,
         time_limit=options.max_handling_time,
@@ -52,18 +53,19 @@ def job_options(
         is_last_attempt=is_last_attempt(message, options.delivery_limit),
         caps_queue_backoff=caps_queue_backoff,
         is_lost=_has_no_attempt_left(message, options.delivery_limit),
-        has_expired=_has_expired_in_buffer(call, message),
+        has_expired=expires_at is not None and expires_at <= time.time(),
+        expires_at=expires_at,
     )
 
 
-def _has_expired_in_buffer(call: Call, message: BaseMessage) -> bool:
+def _expiry_after_delivery(call: Call, message: BaseMessage) -> float | None:
     """A job that was delivered after its time must run: it was redriven, or this clock is ahead."""
     seconds = (call.options or {}).get(EXPIRES)
     if not isinstance(seconds, float):
-        return False
+        return None
     expires_at = (call.run_after or message.timestamp) + seconds
     received_at = (message.source.received_us + mocked_offset()) / SECOND_US
-    return received_at < expires_at <= time.time()
+    return expires_at if received_at < expires_at else None
 
 
 def _has_no_attempt_left(message: BaseMessage, delivery_limit: int | None) -> bool:
