@@ -113,6 +113,7 @@ __all__ = [
     "encode_headers",
     "encode_one",
     "encode_stamp",
+    "is_single_of",
     "key_hash",
     "largest_single",
     "read_header",
@@ -283,6 +284,17 @@ class Batch:
     def _values(self, name: str, uniform: int) -> Sequence[int]:
         values = self.column(name)
         return [uniform] * self.count if values is None else values
+
+
+def is_single_of(single: Buffer, original: Buffer, position: int) -> bool:
+    """Whether `single` is, byte for byte, the single at `position` of the batch `original`.
+
+    It verifies and unpacks `original`. To compare many singles, use one `Batch` and its `single`.
+
+    Raises: Corrupted, ProtocolError, UnsupportedVersion or NotInstalled, if `original` cannot be read.
+    """
+    whole = Batch(original)
+    return 0 <= position < whole.count and whole.single(position) == single
 
 
 def unpacked(data: Buffer, header: Header) -> tuple[Buffer, Header]:

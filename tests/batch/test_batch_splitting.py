@@ -16,6 +16,7 @@ from raftq.batch import (
     Batch,
     dedup_hash,
     encode,
+    is_single_of,
     read_header,
     read_singles,
     singles_size,
@@ -104,8 +105,7 @@ def test_the_highest_sequence_wraps_around():
 def test_a_single_matches_only_its_own_batch_and_position():
     data = batch_with(KEYS)
     single = Batch(data).single(2)
-    matches = [
-        position for position in range(len(BODIES)) if Batch(data).single(position) == single
-    ]
+    matches = [position for position in range(-1, 5) if is_single_of(single, data, position)]
     assert matches == [2]
-    assert Batch(batch_with(KEYS, epoch=3)).single(2) != single
+    assert is_single_of(memoryview(single), data, 2)
+    assert not is_single_of(single, batch_with(KEYS, epoch=3), 2)
