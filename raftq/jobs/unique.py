@@ -12,22 +12,28 @@ Rules:
 3. A token is replaced on the condition that it is still the newest, so racing senders make one job.
 4. A token serves for half of the queue's `message_ttl`. Otherwise a job could absorb a call just before
    it expires.
+5. A token notes which arguments its first call had, and serves only while the task takes those. Otherwise a
+   job from before a deploy, which no worker can run, would absorb the calls that fit.
 """
 
+import json
 import time
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftq.calls.format import encode
+from raftq.calls.format import Call, encode
 from raftq.client.client import BaseClient
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import Conflict, QueueNotFound
 from raftq.failures import UNKNOWN_TASK
+from raftq.jobs.core.arguments import misfit_before_call
 from raftq.jobs.core.queues import Outgoing, TaskQueues
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import Registry
+
+_SHAPE_BYTES_MAX: Final = 4_096
 
 
 class Sent(NamedTuple):
@@ -43,6 +49,13 @@ class _Token(NamedTuple):
     text: str | None
     version: int | None
     written_at: float = 0.0
+    shape: str = ""
+
+
+def _shape_of(call: Call) -> str:
+    """The number of its positional arguments and the names of the others, or "" if they are too many."""
+    shape = json.dumps([len(call.args), list(call.kwargs)])
+    return shape if len(shape) <= _SHAPE_BYTES_MAX else ""
 
 
 class UniqueSender:
@@ -68,19 +81,32 @@ class UniqueSender:
         await self._results.provide([outgoing.queue_name])
         key = f"unique:{outgoing.unique}".encode()
         token = await self._read(key)
-        if token.text is not None and not await self._is_too_old(token, outgoing.queue_name):
+        if (
+            token.text is not None
+            and self._still_fits(token, outgoing.call.task)
+            and not await self._is_too_old(token, outgoing.queue_name)
+        ):
             sent = await self._send_with(outgoing, token.text)
             if not sent.receipt.duplicate or await self._will_start(sent):
                 return sent
-        assert outgoing.call.id is not None
-        return await self._send_with(outgoing, await self._replace(key, token, outgoing.call.id))
+        return await self._send_with(outgoing, await self._replace(key, token, outgoing.call))
 
     async def _read(self, key: bytes) -> _Token:
         history = await self._client.read_key(self._results.name, key, limit=1, reverse=True)
         if not history.messages:
             return _Token(None, history.version)
         newest = history.messages[0]
-        return _Token(newest.body.decode(), history.version, newest.timestamp)
+        text, _, shape = newest.body.decode().partition(" ")
+        return _Token(text, history.version, newest.timestamp, shape)
+
+    def _still_fits(self, token: _Token, task_name: str) -> bool:
+        """Apply rule 5. The sender of a remote task cannot tell."""
+        task = self._tasks.get(task_name)
+        if task is None or not token.shape:
+            return True
+        positional, names = json.loads(token.shape)
+        call = Call(task=task_name, args=[None] * positional, kwargs=dict.fromkeys(names))
+        return misfit_before_call(task, call, may_lack_arguments=False) is None
 
     async def _is_too_old(self, token: _Token, queue_name: str) -> bool:
         """Apply rule 4."""
@@ -88,14 +114,16 @@ class UniqueSender:
         ttl: float = (queue.config.get("message_ttl_us") or 0) / SECOND_US
         return ttl > 0 and time.time() - token.written_at > ttl / 2
 
-    async def _replace(self, key: bytes, old: _Token, proposal: str) -> str:
-        """Return a token that was written after `old` was read: the proposal, or another sender's."""
+    async def _replace(self, key: bytes, old: _Token, call: Call) -> str:
+        """Return a token that was written after `old` was read: the call's id, or another sender's."""
+        proposal = call.id
+        assert proposal is not None
         newest = old
         while newest.text is None or newest.text == old.text:
             try:
                 await self._client.append(
                     self._results.name,
-                    [proposal.encode()],
+                    [f"{proposal} {_shape_of(call)}".encode()],
                     keys=key,
                     expected_versions={key: newest.version},
                 )

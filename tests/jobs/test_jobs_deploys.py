@@ -94,15 +94,24 @@ def test_the_advised_commands_remove_every_difference_that_can_go(
     assert client.get_queue(f"{prefix}default").options["labels"]["raftq-jobs"] == prefix
 
 
-def test_a_unique_job_that_no_longer_fits_its_task_absorbs_no_call(create):
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_a_unique_job_that_no_longer_fits_its_task_absorbs_no_call(create, is_remote):
     stale = declare(create(), unique="{account}").enqueue("acme")
     jobs = create()
     task = jobs.task(name="task", unique="{account}")(lambda account, language: None)
-    with world.working(jobs):
-        until(lambda: "does not take this call" in stale.status().error)
-    fresh = task.enqueue("acme", "de")
+    if is_remote:  # Only a worker can tell that the job does not fit.
+        task = create().remote("task", queue="default", unique="{account}")
+        with world.working(jobs):
+            until(lambda: "does not take this call" in stale.status().error)
+    fresh = task.enqueue(account="acme", language="de")
     assert fresh.id != stale.id
-    assert task.enqueue("acme", "de").id == fresh.id
+    assert task.enqueue(account="acme", language="de").id == fresh.id
+
+
+def test_a_unique_job_still_absorbs_calls_after_its_task_gains_an_optional_parameter(create):
+    waiting = declare(create(), unique="{account}").enqueue("acme")
+    task = create().task(name="task", unique="{account}")(lambda account, language="en": None)
+    assert task.enqueue(account="acme").id == waiting.id
 
 
 def test_a_worker_warns_of_a_queue_that_refuses_a_unique_task(jobs, client, prefix, caplog):
