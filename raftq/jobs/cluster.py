@@ -24,6 +24,7 @@ from raftq.errors import (
     AccessDenied,
     InvalidArgument,
     InvalidQueueName,
+    MessageTooLarge,
     QueueNotFound,
     RaftqError,
     Timeout,
@@ -35,6 +36,7 @@ from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Registry
 from raftq.jobs.job import Result
+from raftq.jobs.on_failure import check_failure_size
 from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, latest_outcome, success_of_copy
 from raftq.jobs.unique import Sent, UniqueSender
 
@@ -246,6 +248,11 @@ class ClusterJobs:
                 await self._results.provide([queue_name])
             self._checked_for_results.add(queue_name)
         queue = await self._queues.summary(queue_name)
+        try:
+            check_failure_size(outgoing, queue.config)
+        except MessageTooLarge:
+            self._queues.forget(queue_name)  # An operator may raise the limit.
+            raise
         if outgoing.key is not None and not uses_keys(queue):
             _warn_of_unused_keys(self._settings.log, queue.name)
 

@@ -13,7 +13,7 @@ import asyncio
 import math
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from inspect import Parameter
 from typing import Any, Final
@@ -23,20 +23,24 @@ from msgspec.structs import replace
 from raftq.backoff import Backoff
 from raftq.calls.format import Call, encode
 from raftq.client.client import BaseClient
+from raftq.client.encryption import OVERHEAD_BYTES
 from raftq.client.message import BaseMessage
 from raftq.client.results import QueueSummary
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.jobs.core.arguments import misfit_before_call
 from raftq.jobs.core.queues import Outgoing, TaskQueues
 from raftq.jobs.core.startup import through_outage
 from raftq.jobs.definitions import Definition, OnFailure, Registry
 from raftq.limits import DEFAULT_MESSAGE_BYTES
+from raftq.parsing import parse_size
 from raftq.worker.loading import signature_of
 from raftq.worker.logs import describe, escape, log
 from raftq.worker.recurring import check_may_send
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=5.0)
 _LOG_EVERY_SECONDS: Final = 60.0
+_GROWTH_BYTES: Final = 64 + OVERHEAD_BYTES
+"""When it is sent, a call can gain a `unique` token and a longer time, and be encrypted."""
 
 
 def check_signatures(task: Definition) -> None:
@@ -66,6 +70,23 @@ def _usual_calls(task: Definition) -> list[Call]:
             kwargs = {each.name: None for each in given if each.kind >= first_named}
             calls.append(Call(task=task.name, args=args, kwargs=kwargs))
     return calls
+
+
+def check_failure_size(outgoing: Outgoing, options: Mapping[str, Any]) -> None:
+    """Apply rule 2 with the options of the job's queue. That of `on_failure` takes at least as much.
+
+    Raises: MessageTooLarge.
+    """
+    if not outgoing.failure_bytes:
+        return
+    needed = outgoing.failure_bytes + _GROWTH_BYTES
+    given = options.get("max_message_bytes") or DEFAULT_MESSAGE_BYTES
+    limit = parse_size(given, "max_message_bytes")
+    if needed > limit:
+        raise MessageTooLarge(
+            f"this call of {outgoing.call.task} needs {needed} bytes for its on_failure, and its "
+            f"queue's max_message_bytes is {limit}; store the data elsewhere and pass a reference"
+        )
 
 
 def failure_call(on_failure: OnFailure, call: Call, tasks: Registry) -> Outgoing:

@@ -141,13 +141,15 @@ class Task(Generic[Arguments, Result]):
         """If this task is called as an `on_failure`, `failed` is the one whose arguments it gets."""
         task, overrides = self._definition, self._overrides
         written = task.written(Call(task=task.name, args=list(args), kwargs=kwargs), failed)
+        failure_bytes = 0
         if task.on_failure is not None:
             try:
-                task.on_failure.outgoing(args, kwargs, failed or task)
+                failure = task.on_failure.outgoing(args, kwargs, failed or task)
             except (InvalidArgument, InvalidCall) as error:
                 raise InvalidCall(
                     f"the on_failure of {task.name} must take the same arguments: {error}"
                 ) from None
+            failure_bytes = max(len(failure.body), failure.failure_bytes)
         delay = overrides.delay or None
         call = replace(
             written,
@@ -171,6 +173,7 @@ class Task(Generic[Arguments, Result]):
             has_declared_key=key is not None and overrides.key is None,
             expires=task.expires,
             unique=task.unique_id(queue_name, args, kwargs),
+            failure_bytes=failure_bytes,
             may_get_own_key=True,
             dedup_id=call.dedup_id,
             delay=delay,

@@ -21,7 +21,7 @@ from raftq.jobs.core.queues import Outgoing, check_size
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Definition, Registry, promises_result
 from raftq.jobs.draining import DrainLoop, RecordedMessage, RecordedSource, call_on_this_loop
-from raftq.jobs.on_failure import failure_call
+from raftq.jobs.on_failure import check_failure_size, failure_call
 from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, decode_outcome, trace_of
 from raftq.worker.hooks import Hooks
 from raftq.worker.logs import describe
@@ -285,6 +285,7 @@ class RecordingBackend:
         assert call.id is not None
         options = self._tasks.new_queue(self._settings, outgoing.queue_name)
         check_size(outgoing.body, options.get("max_message_bytes"))
+        check_failure_size(outgoing, options)
         shared_id = call.dedup_id or outgoing.unique or call.id
         original = self._originals.get((outgoing.queue_name, shared_id))
         if original is not None and (call.dedup_id or original.now.state in _WAITING):

@@ -6,6 +6,7 @@ import logging
 import os
 import re
 import threading
+from contextlib import suppress
 from datetime import date
 from uuid import UUID
 
@@ -14,7 +15,7 @@ import pytest
 from jobs_world import working
 from support.waiting import until
 
-from raftq.errors import InvalidArgument, InvalidCall
+from raftq.errors import InvalidArgument, InvalidCall, MessageTooLarge
 from raftq.jobs import Jobs, Retry, current
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
@@ -163,6 +164,23 @@ def test_a_full_queue_loses_no_call_and_stops_no_other_job(create, caplog, funct
         with working(jobs, "alerts"):
             wait_until_dead(second)
             until(lambda: set(noted) == {1, 2})
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_the_largest_accepted_call_has_room_for_its_on_failure(create, prefix, encrypted):
+    keys = {f"{prefix}default": os.urandom(32)} if encrypted else {}
+    options = {"max_message_bytes": 1024, "encrypted": encrypted}
+    jobs = create(queue_options=options, encryption_keys=keys)
+    charge, noted = declare(jobs, on={"unique": "{order}"}, delivery_limit=1)
+    for length in range(1024, 0, -1):
+        with suppress(MessageTooLarge):
+            job = charge.enqueue("x" * length)
+            break
+    with working(jobs):
+        wait_until_dead(job)
+        until(lambda: noted == ["x" * length])
+    with jobs.testing(), pytest.raises(MessageTooLarge, match="for its on_failure"):
+        charge.enqueue("x" * (length + 1))
 
 
 def test_a_call_that_is_too_large_is_sent_once_the_limit_is_raised(create, client, prefix, caplog):

@@ -66,6 +66,8 @@ class Outgoing(NamedTuple):
     """Seconds from when it is due until it expires."""
     unique: str | None = None
     """A hash of its queue, its task and its `unique` value."""
+    failure_bytes: int = 0
+    """The size of the largest `on_failure` call that its death can lead to."""
 
 
 class TaskQueues:
