@@ -34,7 +34,7 @@ def run_backwards(monkeypatch):
     """Put `Backwards` in the place of Spark's executors, and return it."""
     running = Backwards()
     monkeypatch.setattr(spark_tasks, "executors", lambda *_: nullcontext(running))
-    monkeypatch.setattr(export_files, "_sync", lambda _path: None)
+    monkeypatch.setattr(export_files, "sync_path", lambda _path: None)
     return running
 
 
