@@ -6,9 +6,10 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from bench.days.fleet import EPOCH
+from bench.days.fleet import EPOCH, Fleet
 from bench.days.plans import DAY, INCIDENTS, MAIN_QUEUE, Incident, Job, QueuePlan, plan
 from bench.days.score import mark, play
+from raftq.failures import UNKNOWN_TASK
 from raftq.spark.analysis.aggregates import Stretch
 from raftq.spark.analysis.report import make_report
 
@@ -133,6 +134,20 @@ def test_failures_for_a_twelfth_of_a_run_are_found_though_nothing_is_late(task, 
     assert (spike.causes, spike.task) == (["jobs_failed"], task)
     assert 28 < spike.start - EPOCH < spike.stop - EPOCH < 37
     assert not spike.is_ongoing
+
+
+def test_a_task_that_workers_did_not_know_is_not_said_to_have_failed(monkeypatch):
+    queue = steady(60, 10, incident=Incident("failing dependency", 30, 35, task="charge"))
+    assert report_of(queue, seconds=120, slo=60).findings[0].title == "charge failed"
+    attempt = Fleet._attempt
+
+    def attempt_in_old_worker(fleet, job):
+        seconds, error = attempt(fleet, job)
+        return seconds, error and f"{UNKNOWN_TASK}'charge' is not declared in this worker"
+
+    monkeypatch.setattr(Fleet, "_attempt", attempt_in_old_worker)
+    spike = report_of(queue, seconds=120, slo=60).findings[0]
+    assert spike.title == "workers did not know charge"
 
 
 def test_a_spike_that_lasts_says_so():

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple, TypeVar
 
+from raftq.failures import UNKNOWN_TASK
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Activity, Bucket, CloseUp, Stretch, activity_of
 from raftq.spark.analysis.phases import phases_of, pick
@@ -102,7 +103,12 @@ def failures_in(close_up: CloseUp, steps: Sequence[int], *, normal: Sequence[int
         evidence += f" {by_error[error]:,} ended with {figures.quoted(error)}."
     if key is not None:
         evidence += f" Most had the key {_quoted_key(key)}."
-    return Cause(JOBS_FAILED, f"{task or 'jobs'} failed", evidence, task, key)
+    title = f"{task or 'jobs'} failed"
+    unknown = sum(count for error, count in by_error.items() if error.startswith(UNKNOWN_TASK))
+    if unknown > _MOST * raised:
+        title = f"workers did not know {task or 'some tasks'}"
+        evidence += " Such jobs wait for a newer worker, which is normal during a deploy."
+    return Cause(JOBS_FAILED, title, evidence, task, key)
 
 
 class _Evidence:
