@@ -270,6 +270,7 @@ groups:
               unless sum by (job, queue, subscription) (raftq_queue_retrying)
                 < 0.25 * sum by (job, queue, subscription) (rate(raftq_queue_settled_total[5m]))
             or sum by (job, queue, subscription) (raftq_queue_retrying_repeatedly) >= 3
+            or sum by (job, queue, subscription) (raftq_queue_recent_deaths) >= 10
           )[90s:15s])
         for: 3m
         labels:

@@ -255,7 +255,9 @@ class Node:
         add(LeaseOperations(context, stats, relay, upkeep))
         self.access = AccessControl(context, router, self.dispatcher, calls)
         rights = add(ForwardingAccess(self.access.services))
-        self.dead_letter_forwarder = DeadLetterForwarder(context, calls, self.health, rights)
+        self.dead_letter_forwarder = DeadLetterForwarder(
+            context, calls, self.health, rights, stats.deaths
+        )
 
         self._build_control_plane(context, router, calls)
         status = add(StatusOperations(context, router, stats, self.replicas, self.health))

@@ -53,6 +53,17 @@ def fail_ten_beside_a_scheduled_one(client, name):
     client.nack(client.receive(name, max_messages=10), delay=3600, reason=f"Refused: {MARKUP}")
 
 
+def test_the_front_page_explains_a_failing_queue_that_has_forwarded_its_dead_letters(site):
+    client = site.client
+    client.create_queue("unpaid")
+    client.create_queue("pay", dead_letter_queue="unpaid")
+    client.send_many("pay", [b"x"] * 10)
+    client.nack(client.receive("pay", max_messages=10), reject=True)
+    notice = "pay is failing: messages have just gone to its dead-letter queue."
+    until(lambda: notice in site.visitor.read("/ui"))
+    client.delete_queue("pay")
+
+
 def test_a_failing_queue_leads_from_the_front_page_to_its_retries(site):
     fail_ten_beside_a_scheduled_one(site.client, "mail")
     assert "Needs attention mail is failing: 10 messages" in site.visitor.read("/ui")

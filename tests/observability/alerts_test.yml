@@ -97,6 +97,8 @@ tests:
         values: _x7 40x3 0x10
       - series: 'raftq_queue_retrying_repeatedly{job="raftq",instance="n1",queue="rare",subscription="default"}'
         values: 3x10 0x10
+      - series: 'raftq_queue_recent_deaths{job="raftq",instance="n1",queue="dying",subscription="default"}'
+        values: 0x2 10x4 9x12
       - series: 'raftq_queue_retrying{job="raftq",instance="n1",queue="burst",subscription="default"}'
         values: 0x3 500 0x16
       - series: 'raftq_queue_retrying{job="raftq",instance="n1",queue="busy",subscription="default"}'
@@ -109,6 +111,7 @@ tests:
         exp_samples:
           - {labels: '{queue="many"}', value: 1}
           - {labels: '{queue="rare"}', value: 1}
+          - {labels: '{queue="dying"}', value: 1}
       - expr: ALERTS{alertname="RaftqQueueFailing"}
         eval_time: 14m
         exp_samples: []

@@ -8,8 +8,10 @@ from dataclasses import replace
 
 import pytest
 from support.server_world import CLIENT_PORT, NAMES, SECOND, World
+from support.waiting import until_async
 
 from raftq.client.client import AsyncClient
+from raftq.embedded.metrics import metrics_page
 from raftq.queue.state import retries
 from raftq.server.stats.failures import is_failing
 from raftq.sim.environment.hardware import SimProcessInfo
@@ -116,6 +118,56 @@ def test_deaths_without_a_retry_need_attention(world, monkeypatch, ending):
         assert failing.text.startswith("at least 10 messages were dead-lettered")
         assert failing.facts["errors"] == [{"error": ERROR, "messages": 10}]
         await (client.redrive("q") if ending == "redrive" else asyncio.sleep(16))
+        assert await verdict(client) == (0, False)
+
+    world.carry_out(scenario)
+
+
+async def forwarded(client, count):
+    """Consume that many letters in the dead-letter queue, and wait until their source has let them go."""
+    while count:
+        letters = await client.receive("dlq", max_messages=count, wait=60)
+        assert letters
+        await client.ack(letters)
+        count -= len(letters)
+    await until_async(
+        lambda: client.queue_stats("q"),
+        holds=lambda stats: not stats[0].subscriptions["default"].dead,
+    )
+
+
+def test_deaths_need_attention_after_they_were_forwarded(world, monkeypatch):
+    monkeypatch.setattr("raftq.server.stats.failures.DIED_WITHIN_MINUTES", 0.25)
+    leader = world.nodes[world.leader(1)]
+
+    async def scenario(client):
+        await client.create_queue("dlq")
+        await client.create_queue("q", partitions=2, dead_letter_queue="dlq")
+        await client.send_many("q", [b"x"] * 10, keys=[bytes([n]) for n in range(10)])
+        last, *others = await take(client, 10)
+        await client.nack(others, reject=True, reason=ERROR)
+        await forwarded(client, 9)
+        assert await verdict(client) == (0, False)
+        await last.nack(reject=True, reason=ERROR)
+        await forwarded(client, 1)
+        await asyncio.sleep(7)
+        assert await verdict(client) == (0, True)
+        _, failing = await client.why("q")
+        assert failing.facts["errors"] == [{"error": ERROR, "messages": 10}]
+        page = await metrics_page(leader)()
+        assert b'raftq_queue_recent_deaths{queue="q",subscription="default"} 10.0' in page.body
+        await asyncio.sleep(9)
+        assert await verdict(client) == (0, False)
+
+    world.carry_out(scenario)
+
+
+def test_forwarded_letters_that_expired_are_no_failures(world):
+    async def scenario(client):
+        await client.create_queue("dlq")
+        await client.create_queue("q", dead_letter_queue="dlq")
+        await client.send_many("q", [b"x"] * 20, ttl=1)
+        await forwarded(client, 20)
         assert await verdict(client) == (0, False)
 
     world.carry_out(scenario)

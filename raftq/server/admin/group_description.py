@@ -82,7 +82,9 @@ class GroupDescription:
         if name in statuses and "filter" in statuses[name]:
             rate = sum(wanted_rate(self.stats.counts, partition, name) for partition in states)
             statuses[name]["rates"]["published"] = round(rate, 1)
-        failures = failures_of(states, name, call.group.raft.log_time())
+        now = call.group.raft.log_time()
+        forwarded = self.stats.deaths.recent((group, queue, name), now)
+        failures = failures_of(states, name, now, forwarded)
         owners = self.stats.session_owners(group)
         receivers = [
             each.name for each in self.stats.receivers() if each.receives_from((group, queue, name))

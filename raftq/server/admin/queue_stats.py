@@ -116,7 +116,9 @@ class QueueStatsOperation:
         for position, queue in enumerate(fields["queues"]):
             numbers = fields["partitions"][position] if "partitions" in fields else None
             name = call.context.metadata.name_of(queue) or ""
-            sample = sample_queue(group, queue, name, numbers, stats.lease_activity, stats.counts)
+            sample = sample_queue(
+                group, queue, name, numbers, stats.lease_activity, stats.deaths, stats.counts
+            )
             is_restoring = queue in call.context.metadata.restoring
             if numbers and sample.partitions < len(numbers) and not is_restoring:
                 errors = (machine.unavailable(queue, Partition(each)) for each in numbers)

@@ -63,6 +63,7 @@ from raftq.server.dead_letters.read import read_letters
 from raftq.server.dead_letters.rights import Charge, ForwardingRights
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.eager import Signal
+from raftq.server.stats.failures import Death, ForwardedDeaths
 from raftq.server.stats.group_health import GroupHealth
 from raftq.wire import errors, requests
 from raftq.wire import operations as ops
@@ -104,8 +105,14 @@ class DeadLetterForwarder:
     """Starts and stops the forwarding tasks of one node."""
 
     def __init__(
-        self, context: NodeContext, calls: Calls, health: GroupHealth, access: ForwardingRights
+        self,
+        context: NodeContext,
+        calls: Calls,
+        health: GroupHealth,
+        access: ForwardingRights,
+        deaths: ForwardedDeaths,
     ) -> None:
+        self._deaths = deaths
         self._access = access
         self._health = health
         self._context = context
@@ -181,7 +188,7 @@ class DeadLetterForwarder:
             return
         if machine_of(group).outgoing(*source, limit=1) is not None:
             forwarder = forwarders[source] = forwarder or _SubscriptionForwarder(
-                self._context, self._calls, self._health, self._access, group, source
+                self._context, self._calls, self._health, self._access, self._deaths, group, source
             )
             forwarder.task = self._calls.spawn(forwarder.run(self._slots))
 
@@ -234,9 +241,11 @@ class _SubscriptionForwarder:
         calls: Calls,
         health: GroupHealth,
         access: ForwardingRights,
+        deaths: ForwardedDeaths,
         group: Group,
         source: Source,
     ) -> None:
+        self._deaths = deaths
         self._access = access
         self._health = health
         self.problem: str | None = None
@@ -335,7 +344,16 @@ class _SubscriptionForwarder:
         has_arrived = await self._resolve(shipment)
         if not has_arrived and refusal is not None:
             raise refusal
+        if has_arrived:
+            self._remember(letters)
         return has_arrived
+
+    def _remember(self, letters: Sequence[Letter]) -> None:
+        """They have left the subscription, but still show that it is failing."""
+        queue, _, subscription = self._source
+        deaths = (Death(each["died_at"], each["reason"], each["error"]) for each in letters)
+        now = self._group.raft.log_time()
+        self._deaths.add((self._group.group, queue, subscription), deaths, now)
 
     def _source_queue(self) -> Queue:
         """Raises: QueueNotFound."""

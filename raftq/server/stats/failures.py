@@ -2,16 +2,18 @@
 
 The figures come from the replicated state and not from rates. So they last through a long backoff and a
 change of leader, and end with the last retry. Only a bounded sample of spans is read.
+The exception is dead letters that were forwarded: they have left the state, and only the leader remembers them.
 """
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice, pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.endings import FAILURES
 from raftq.failures import UNKNOWN_TASK
+from raftq.ids import GroupId, QueueId
 from raftq.limits import SECOND
 from raftq.queue.consuming.requeueing import NACKED
 from raftq.queue.state.dead_letters import DeadLetters
@@ -26,8 +28,6 @@ RETRYING_SHARE_MIN: Final = 0.05
 """As a share of the messages that were settled within the window of the rates."""
 REPEATED_FAILURES: Final = 3
 REPEATING_MIN: Final = 3
-
-# The alert RaftqDeadLetters covers these.
 DIED_MIN: Final = 10
 DIED_WITHIN_MINUTES: Final = 5
 
@@ -35,6 +35,42 @@ ERROR_LENGTH_MAX: Final = 200
 _SPANS_PER_GROUP: Final = 256
 _SPANS_PER_PARTITION_MIN: Final = 8
 _STRATA: Final = 4
+
+
+class Death(NamedTuple):
+    """When and why a message became a dead letter."""
+
+    died_at: int
+    reason: str
+    error: str
+
+
+_SubscriptionInGroup = tuple[GroupId, QueueId, str]
+
+
+class ForwardedDeaths:
+    """The last `DIED_MIN` failures of each subscription that this node has forwarded. `now` is a log time."""
+
+    def __init__(self) -> None:
+        self._deaths: OrderedDict[_SubscriptionInGroup, list[Death]] = OrderedDict()
+        """The subscription that has forwarded last is at the end."""
+
+    def add(self, source: _SubscriptionInGroup, deaths: Iterable[Death], now: int) -> None:
+        """It also forgets the subscriptions that have no recent deaths."""
+        failed = [death for death in deaths if death.reason in FAILURES]
+        if not failed:
+            return
+        known = self._deaths.pop(source, [])
+        self._deaths[source] = sorted(known + failed)[-DIED_MIN:]
+        while self._deaths and not self.recent(next(iter(self._deaths)), now):
+            self._deaths.popitem(last=False)
+
+    def recent(self, source: _SubscriptionInGroup, now: int) -> list[Death]:
+        return [each for each in self._deaths.get(source, ()) if each.died_at >= _recent_since(now)]
+
+
+def _recent_since(now: int) -> int:
+    return now - DIED_WITHIN_MINUTES * 60 * SECOND
 
 
 @dataclass
@@ -82,15 +118,18 @@ def is_failing(*, retrying: int, repeating: int, settle_rate: float, died: int =
     return retrying >= many or repeating >= REPEATING_MIN or died >= DIED_MIN
 
 
-def failures_of(partitions: Sequence[Partition], name: str, now: int) -> Failures:
+def failures_of(
+    partitions: Sequence[Partition], name: str, now: int, forwarded: Sequence[Death]
+) -> Failures:
     """The failures of the subscription `name` in these partitions of one group, at the log time `now`."""
-    failures = Failures()
+    failures = Failures(died=len(forwarded))
+    failures.errors.update(death.error[:ERROR_LENGTH_MAX] for death in forwarded if death.error)
     for partition in partitions:
         subscription = partition.subscriptions.get(name)
         if subscription is None:
             continue
         if subscription.dead.messages:
-            failures.add_deaths(subscription.dead, now - DIED_WITHIN_MINUTES * 60 * SECOND)
+            failures.add_deaths(subscription.dead, _recent_since(now))
         if subscription.unfinished:
             most = max(_SPANS_PER_GROUP // len(partitions), _SPANS_PER_PARTITION_MIN)
             retrying_elsewhere = failures.retrying

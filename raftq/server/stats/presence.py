@@ -32,6 +32,7 @@ from raftq.presence.facts import (
 from raftq.server.context import NodeContext
 from raftq.server.stats import consumers
 from raftq.server.stats.elastic import ElasticPartitions
+from raftq.server.stats.failures import ForwardedDeaths
 from raftq.server.stats.lease_clients import LeaseActivity
 from raftq.server.stats.queues_in_use import QueuesInUse
 from raftq.server.stats.rates import RateCounters
@@ -69,6 +70,7 @@ class NodeStats:
         prepare()
         self.counts = RateCounters(context.now)
         self.lease_activity = LeaseActivity(context.now)
+        self.deaths = ForwardedDeaths()
         self.in_use = QueuesInUse()
         self.elastic = ElasticPartitions(context, self.total)
         self._context = context

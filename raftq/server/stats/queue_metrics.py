@@ -78,6 +78,10 @@ _SUBSCRIPTION_GAUGES: Final[dict[str, tuple[str, Callable[[SubscriptionSample], 
         lambda sample: sample.repeating,
     ),
     "raftq_queue_dead": ("Dead letters.", lambda sample: sample.dead),
+    "raftq_queue_recent_deaths": (
+        "A lower bound of the messages that failed and became dead letters in the last 5 minutes, including forwarded ones; counting stops at about 10.",
+        lambda sample: sample.died,
+    ),
     "raftq_queue_failed_limit_ratio": (
         "Dead letters and pending retries of the fullest partition, as a share of the limit at which it refuses sends; aggregate with max.",
         lambda sample: sample.failed_spans / MAX_FAILED_SPANS,
@@ -196,7 +200,12 @@ class QueueMetrics:
             if group is not None and group.leading and not group.stopped:
                 numbers = numbers_in(queue, number)
                 sample = sample_queue(
-                    group, queue.queue, queue.name, numbers, self._stats.lease_activity
+                    group,
+                    queue.queue,
+                    queue.name,
+                    numbers,
+                    self._stats.lease_activity,
+                    self._stats.deaths,
                 )
                 if number == queue.groups[0]:
                     consumers.fill(queue.queue, sample)

@@ -13,7 +13,7 @@ from raftq.presence.facts import CONSUMERS
 from raftq.queue.administration import backlog
 from raftq.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.server.context import machine_of
-from raftq.server.stats.failures import failures_of
+from raftq.server.stats.failures import ForwardedDeaths, failures_of
 from raftq.server.stats.hosted import hosted
 from raftq.server.stats.lease_clients import LeaseActivity, busy_clients
 from raftq.server.stats.limits import holding_limit
@@ -136,6 +136,7 @@ def sample_queue(
     queue_name: str,
     numbers: Iterable[int] | None,
     activity: LeaseActivity,
+    deaths: ForwardedDeaths,
     rates: RateCounters | None = None,
 ) -> QueueSample:
     """These partitions of the queue, or all that are open, in a group that this node leads."""
@@ -182,8 +183,10 @@ def sample_queue(
     for name, sample in total.subscriptions.items():
         sample.consumers = busy_clients(partitions, name, activity) if sample.in_flight else 0
         sample.is_polled = activity.is_recent(queue, name)
-        if sample.ready or sample.in_flight or sample.delayed or sample.dead:
-            failures = failures_of(partitions, name, group.raft.log_time())
+        now = group.raft.log_time()
+        forwarded = deaths.recent((group.group, queue, name), now)
+        if sample.ready or sample.in_flight or sample.delayed or sample.dead or forwarded:
+            failures = failures_of(partitions, name, now, forwarded)
             sample.died = failures.died
             sample.retrying = failures.retrying
             sample.repeating = failures.repeating
