@@ -35,7 +35,8 @@ def test_every_part_is_measured_and_plotted(run, tmp_path, monkeypatch):
     assert min(row["dead_letters_megabytes"], row["keys_disk_factor"]) > 0
     assert (row["splitting_compactions"], row["splitting_p99_factor"]) == (0, None)
     assert (row["compactions"], row["p99_factor"]) == (0, None)
+    # The protocol lets a batch travel whole while a quarter of it is retained.
     assert (
-        row["keys_values_megabytes"] < row["keys_load_megabytes"] < 2 * row["keys_values_megabytes"]
+        row["keys_values_megabytes"] < row["keys_load_megabytes"] < 4 * row["keys_values_megabytes"]
     )
     assert plot.read_bytes().startswith(b"\x89PNG")
