@@ -71,7 +71,12 @@ def test_a_retried_job_returns_to_its_subscription_each_time_that_it_dies():
             assert await retry(client) == 1
         assert len(await take(client)) == 1
         await asyncio.sleep(70)  # The last copy expires in mail, where it is foreign.
-        assert await retry(client) == 1
+        assert await retry(client) == 0  # The job itself has succeeded.
+        [foreign] = await take(client, queue="dead")
+        copies = await copies_of(
+            [foreign], queue="q", config={}, describe=client.describe_queue, clock=lambda: TIME_US
+        )
+        assert copies == {}
         assert [await left(client, name) for name in ("default", "mail")] == [0, 0]
 
     run(scenario)
