@@ -194,3 +194,8 @@ FILTERS: Final = Rule(7, "subscription filters", is_plural=True)
 """A subscription can take only the messages whose headers match. Only the first filter raises a group's log."""
 SUBSCRIPTION_GRANTS: Final = Rule(7, "grants on a subscription", is_plural=True)
 """A grant can name subscriptions of a queue. Only the first such grant raises the metadata log."""
+
+# --- Level 8, release 0.8.0 --------------------------------------------------------------------
+
+FULL_KEY_SCANS: Final = Rule(8, "order by key at any depth")
+"""Order by key looks past any number of waiting messages. A full window or mixed priorities raise a group's log."""

@@ -12,7 +12,7 @@ SECOND = 1_000_000  # microseconds
 
 FORMAT_VERSION = 1
 """The version byte of a batch, entry, write unit, segment and snapshot."""
-FEATURE_LEVEL = 7
+FEATURE_LEVEL = 8
 """The highest feature level this version supports. Every log starts at level 1."""
 LOG_LEVEL = 3
 """The highest level that is activated in every log. The metadata log goes higher once a command needs it.
