@@ -199,3 +199,7 @@ SUBSCRIPTION_GRANTS: Final = Rule(7, "grants on a subscription", is_plural=True)
 
 FULL_KEY_SCANS: Final = Rule(8, "order by key at any depth")
 """Order by key looks past any number of waiting messages. A full window or mixed priorities raise a group's log."""
+SCATTERED_JOINS: Final = Rule(8, "subscribing to any scattered backlog")
+"""Ordered, fair and bounded queues add a backlog in steps too. A subscription that needs it raises a group's log."""
+BULK_EXPIRY: Final = Rule(8, "expiring overdue messages in bulk")
+"""Overdue messages expire together with their neighbours. Thousands of overdue expiries raise a group's log."""
