@@ -11,19 +11,43 @@ import sys
 import typing
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import lru_cache
-from typing import Any, Final, ForwardRef, TypeVar, get_args, get_origin
+from functools import cached_property, lru_cache
+from types import UnionType
+from typing import Any, Final, ForwardRef, TypeVar, Union, get_args, get_origin
 
 _QUALIFIERS: Final = (typing.Annotated, typing.Final, typing.Required, typing.NotRequired)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class Hint:
     """An annotation, with the function or class that has it, and the values of its type variables."""
 
     annotation: Any
     owner: Any = None
     variables: Mapping[Any, "Hint"] = field(default_factory=dict)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Hint) and self._identity == other._identity
+
+    def __hash__(self) -> int:
+        return hash(self._identity)
+
+    @cached_property
+    def _identity(self) -> object:
+        """What equal hints share, so that a recursive type leads back to a hint that is known."""
+        annotation = self.annotation
+        if isinstance(annotation, type):
+            return annotation
+        try:
+            hash(annotation)
+        except TypeError:
+            annotation = id(annotation)
+        # Unions are equal in any order, but their order decides how they are read.
+        return annotation, repr(annotation), id(self.owner), tuple(self.variables.items())
+
+    @property
+    def is_union(self) -> bool:
+        return self.origin in (Union, UnionType)
 
     @property
     def origin(self) -> Any:
@@ -83,7 +107,13 @@ class Hint:
 
     def _own_variables(self) -> dict[Any, "Hint"]:
         parameters = getattr(self.origin, "__parameters__", ())
-        return dict(zip(parameters, self.arguments(), strict=False))
+        arguments = [
+            self.variables.get(each.annotation, each)
+            if isinstance(each.annotation, TypeVar)
+            else each
+            for each in self.arguments()
+        ]
+        return dict(zip(parameters, arguments, strict=False))
 
 
 ANY: Final = Hint(Any)

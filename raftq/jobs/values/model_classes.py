@@ -1,0 +1,89 @@
+"""What the class of a pydantic model declares."""
+
+import inspect
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any, Final, Literal, get_args, get_origin
+from uuid import UUID
+
+from raftq.jobs.values.kinds import JSON_SCALARS, cached_by_class, is_path_or_url
+
+_EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, int, float)
+
+
+def declared_fields(cls: Any) -> dict[str, Any]:
+    """The `FieldInfo` of each field. pydantic by itself resolves forward references only on first use."""
+    if not cls.__pydantic_complete__:
+        cls.model_rebuild(raise_errors=False)
+    return dict(cls.model_fields)
+
+
+@cached_by_class
+def reads_field_names(cls: Any) -> bool:
+    """Whether it can be read by names, which needs pydantic 2.11. Aliases can differ for reading and writing."""
+    return "by_name" in inspect.signature(cls.model_validate_json).parameters
+
+
+def json_key(cls: Any, name: str) -> str:
+    """The key of a field in the model's JSON."""
+    return name if reads_field_names(cls) else cls.model_fields[name].serialization_alias or name
+
+
+@cached_by_class
+def constant_defaults(cls: Any) -> dict[str, Any]:
+    """The defaults that a reader can supply by itself. A tag is not among them, because a union needs it."""
+    defaults = {}
+    for name, field in declared_fields(cls).items():
+        factory = field.default_factory
+        default = factory() if factory in _EMPTY_FACTORIES else field.default
+        is_tag = get_origin(field.annotation) is Literal and default in get_args(field.annotation)
+        if _is_constant(default) and not is_tag and not field.exclude:
+            defaults[name] = default
+    return defaults
+
+
+def _is_constant(value: Any) -> bool:
+    if isinstance(value, Enum):
+        return _is_constant(value.value)
+    if isinstance(value, dict):
+        return _is_constant(list(value.items()))
+    if isinstance(value, list | tuple | set | frozenset):
+        return all(map(_is_constant, value))
+    is_text = isinstance(value, UUID | Decimal | date | time | timedelta)
+    return is_text or type(value) in JSON_SCALARS or is_path_or_url(type(value))
+
+
+@cached_by_class
+def serialized_fields(cls: Any) -> frozenset[str]:
+    """The fields whose JSON the application's own serializers may write."""
+    decorators = cls.__pydantic_decorators__
+    named = {name for each in decorators.field_serializers.values() for name in each.info.fields}
+    covers_all = (
+        "*" in named or decorators.model_serializers or cls.model_config.get("json_encoders")
+    )
+    return frozenset(
+        name
+        for name, field in declared_fields(cls).items()
+        if not field.exclude
+        and (covers_all or name in named or _has_serializer([field.annotation, *field.metadata]))
+    )
+
+
+def _has_serializer(annotations: list[Any]) -> bool:
+    return any(
+        type(each).__name__ in {"PlainSerializer", "WrapSerializer", "Json"}
+        or _has_serializer(list(get_args(each)))
+        for each in annotations
+    )
+
+
+def constraints_of(field: Any) -> list[str]:
+    """A field's bounds and patterns, as text that is equal in every process."""
+    names = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern")
+    return [
+        f"{name}={bound}"
+        for each in field.metadata
+        for name in names
+        if isinstance(bound := getattr(each, name, None), int | float | str | Decimal)
+    ]

@@ -1,0 +1,310 @@
+"""Describes an annotation as JSON: its types, fields and enum members, at any depth.
+
+A shape travels beside a value, so that a reader with other classes can tell what the value's JSON meant.
+Waiting jobs and stored results hold shapes, so the names of their fields, kinds and leaves may not change.
+"""
+
+import hashlib
+import json
+from collections import abc
+from contextlib import suppress
+from datetime import datetime
+from enum import Enum, Flag
+from functools import lru_cache
+from pathlib import PurePath
+from types import NoneType
+from typing import Any, Final, Literal, get_args
+
+import msgspec
+
+from raftq.jobs.values import model_classes
+from raftq.jobs.values.hints import ANY, Hint
+from raftq.jobs.values.kinds import (
+    WRITTEN_AS_TEXT,
+    field_names,
+    is_model,
+    is_path_or_url,
+    is_record,
+    is_typed_dict,
+    is_url,
+    time_class_behind,
+)
+from raftq.jobs.values.writing import write
+
+Ref = int | str
+"""The index of a node, or the name of a leaf, which is a type without parts."""
+
+UNTYPED: Final = "Any"
+UNREAD: Final = "unread"
+"""The leaf for a type that only the extended format converts, in a value of the basic format."""
+UNKNOWN: Final = "unknown"
+"""The leaf for an annotation that cannot be evaluated."""
+
+LEAF_CLASSES: Final[dict[str, type]] = {
+    cls.__name__: cls for cls in (bool, int, float, str, datetime, *WRITTEN_AS_TEXT, PurePath)
+}
+"""A subclass comes before its base."""
+
+ENUMS: Final = frozenset({"enum", "flag"})
+RECORDS: Final = frozenset({"record", "model", "TypedDict"})
+OBJECTS: Final = RECORDS | {"dict"}
+ARRAYS: Final = frozenset({"list", "set", "tuple", "NamedTuple"})
+
+
+class Node(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One type in a shape."""
+
+    kind: str
+    """One of the kinds above, "union", "Literal", "RootModel", "other", or the name of a leaf."""
+    name: str = ""
+    """That of its class. It tells the members of a union apart, and nothing is imported by it."""
+    parts: list[Ref] = []
+    """The members of a union, or the arguments of a collection."""
+    fields: dict[str, Ref] = {}
+    members: dict[str, Any] = {}
+    """The JSON of an enum's members. An alias follows its member."""
+    choices: list[Any] = []
+    defaults: dict[str, Any] = {}
+    """The JSON of the fields that the extended format may leave out."""
+    allows_extra: bool = False
+
+    @property
+    def refs(self) -> list[Ref]:
+        return [*self.parts, *self.fields.values()]
+
+    @property
+    def label(self) -> str:
+        return self.name or self.kind
+
+
+class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An annotation, as a message holds it."""
+
+    digest: str
+    root: Ref
+    nodes: list[Node] = []
+    is_extended: bool = False
+    is_inferred: bool = False
+    """The sender had no annotation, and has made one from the value."""
+
+    def node(self, ref: Ref) -> Node:
+        return Node(ref) if isinstance(ref, str) else self.nodes[ref]
+
+    def alternatives(self, ref: Ref) -> list[Ref]:
+        """The members of a union, or else the type itself."""
+        node = self.node(ref)
+        return node.parts if node.kind == "union" else [ref]
+
+    def reachable(self, ref: Ref) -> list[Ref]:
+        """A type and all the types inside it, each once."""
+        found = [ref]
+        seen = {ref}
+        for each in found:
+            for inner in self.node(each).refs:
+                if inner not in seen:
+                    seen.add(inner)
+                    found.append(inner)
+        return found
+
+
+class LocalShape:
+    """The shape of annotations of this process, with what is known only here. Several count as a union."""
+
+    def __init__(self, hints: abc.Sequence[Hint], *, is_extended: bool) -> None:
+        self.member_hints: dict[tuple[Ref, Ref], Hint] = {}
+        """By a union and its member, the annotation that reads the member."""
+        self.has_serializers = False
+        self.is_complete = True
+        self._is_extended = is_extended
+        self._nodes: list[Node] = []
+        self._refs: dict[tuple[tuple[Hint, ...], bool], int] = {}
+        self._constraints: list[object] = []
+        try:
+            root = self._add(*hints, is_in_model=False)
+        except RecursionError:  # A generic class can nest its own argument without end.
+            root = UNKNOWN
+            self._nodes = []
+            self._constraints = []
+        digest = _digest([root, msgspec.to_builtins(self._nodes), self._constraints])
+        self.shape = Shape(digest, root, self._nodes, is_extended)
+        self.as_json: dict[str, Any] = msgspec.to_builtins(self.shape)
+        self.size_bytes = len(json.dumps(self.as_json))
+
+    def _add(self, *hints: Hint, is_in_model: bool) -> Ref:
+        members = tuple(dict.fromkeys(each for hint in hints for each in _alternatives(hint)))
+        if len(members) == 1 and (leaf := self._leaf(members[0], is_in_model=is_in_model)):
+            return leaf
+        if (members, is_in_model) in self._refs:
+            return self._refs[members, is_in_model]
+        ref = self._refs[members, is_in_model] = len(self._nodes)
+        self._nodes.append(Node("union"))
+        if len(members) == 1:
+            self._nodes[ref] = self._node(members[0], is_in_model=is_in_model)
+            return ref
+        for member in members:
+            part = self._add(member, is_in_model=is_in_model)
+            if (ref, part) not in self.member_hints:
+                self.member_hints[ref, part] = member
+                self._nodes[ref].parts.append(part)
+        return ref
+
+    def _leaf(self, hint: Hint, *, is_in_model: bool) -> str | None:
+        cls = hint.origin
+        if hint is _UNKNOWN_HINT:
+            self.is_complete = False
+            return UNKNOWN
+        if not isinstance(cls, type) or cls in (Any, object):
+            return None if cls is Literal else UNTYPED
+        if issubclass(cls, Enum):
+            return None
+        if is_path_or_url(cls) or time_class_behind(cls):
+            self._constraints.append(cls.__name__)
+            if not is_in_model and not self._is_extended:
+                return UNREAD
+        return _leaf_name(time_class_behind(cls) or cls)
+
+    def _node(self, hint: Hint, *, is_in_model: bool) -> Node:
+        cls = hint.origin
+        if cls is Literal:
+            return _literal(get_args(hint.annotation))
+        if issubclass(cls, Enum):
+            return _enum(cls, cls.__members__.values())
+        if is_model(cls):
+            return self._model(cls)
+        if (
+            is_record(cls)
+            or is_typed_dict(cls)
+            or (issubclass(cls, tuple) and hasattr(cls, "_fields"))
+        ):
+            kind, hints = _fields(hint)
+            fields = {
+                name: self._add(each, is_in_model=is_in_model) for name, each in hints.items()
+            }
+            return Node(kind, cls.__name__, fields=fields)
+        kind, arguments = _collection(hint)
+        parts = [self._add(each, is_in_model=is_in_model) for each in arguments]
+        return Node(kind, cls.__name__ if kind == "other" else "", parts)
+
+    def _model(self, cls: Any) -> Node:
+        fields = {}
+        for name, field in model_classes.declared_fields(cls).items():
+            self._constraints.append([field.is_required(), *model_classes.constraints_of(field)])
+            if not field.exclude:
+                hint = Hint(field.annotation, cls)
+                fields[model_classes.json_key(cls, name)] = self._add(hint, is_in_model=True)
+        self.has_serializers |= bool(model_classes.serialized_fields(cls))
+        if cls.__pydantic_root_model__:
+            return Node("RootModel", cls.__name__, list(fields.values()))
+        defaults = {}
+        if self._is_extended:
+            for name, default in model_classes.constant_defaults(cls).items():
+                defaults[model_classes.json_key(cls, name)] = write(default, is_exact=False)
+        allows_extra = cls.model_config.get("extra") == "allow"
+        return Node(
+            "model", cls.__name__, fields=fields, defaults=defaults, allows_extra=allows_extra
+        )
+
+
+_UNKNOWN_HINT: Final = Hint(UNKNOWN)
+
+
+def local_shape(hints: abc.Sequence[Hint], *, is_extended: bool) -> LocalShape:
+    """The shape of a value that any of these annotations may read."""
+    telling = tuple(hint for hint in hints if hint is not ANY) or (ANY,)
+    known = _cached_shape(telling, is_extended=is_extended)
+    # A name that was missing may have been defined since.
+    return known if known.is_complete else LocalShape(telling, is_extended=is_extended)
+
+
+_cached_shape: Final = lru_cache(1024)(LocalShape)
+
+
+def shape_digest(hints: abc.Mapping[str, Any]) -> str:
+    """A short digest of parameters and their shapes, which is equal in every process with the same code.
+
+    Each value is a `Hint`, or an annotation that needs no module to be evaluated.
+    """
+    digests = {}
+    for name, annotation in hints.items():
+        hint = annotation if isinstance(annotation, Hint) else Hint(annotation)
+        digests[name] = local_shape([hint], is_extended=False).shape.digest
+    return _digest(digests)
+
+
+def _digest(data: Any) -> str:
+    return hashlib.sha256(json.dumps(data).encode()).hexdigest()[:16]
+
+
+def _alternatives(hint: Hint) -> list[Hint]:
+    """The members of nested unions, without None, which passes for any type. A `Literal` is split by enum."""
+    try:
+        hint = hint if hint is _UNKNOWN_HINT else hint.resolved()
+    except TypeError:
+        return [_UNKNOWN_HINT]
+    if hint.is_union:
+        members = [each for each in hint.arguments() if each.annotation is not NoneType]
+        return [each for member in members for each in _alternatives(member)]
+    if hint.origin is not Literal:
+        return [hint]
+    groups: dict[type | None, list[Any]] = {}
+    for choice in get_args(hint.annotation):
+        groups.setdefault(type(choice) if isinstance(choice, Enum) else None, []).append(choice)
+    return [Hint(Literal[tuple(group)]) for group in groups.values()]
+
+
+def _leaf_name(cls: type) -> str | None:
+    if is_url(cls):
+        return "URL"
+    if cls.__name__ == "EmailStr":
+        return "str"
+    return next((name for name, base in LEAF_CLASSES.items() if issubclass(cls, base)), None)
+
+
+def _literal(choices: tuple[Any, ...]) -> Node:
+    if isinstance(choices[0], Enum):
+        return _enum(type(choices[0]), choices)
+    return Node("Literal", choices=list(_written(dict(enumerate(choices))).values()))
+
+
+def _enum(cls: type[Enum], allowed: abc.Iterable[Enum]) -> Node:
+    names = {member.name for member in allowed}
+    members = {name: member for name, member in cls.__members__.items() if member.name in names}
+    return Node(
+        "flag" if issubclass(cls, Flag) else "enum", cls.__name__, members=_written(members)
+    )
+
+
+def _written(values: dict[Any, Any]) -> dict[Any, Any]:
+    """The JSON of those values that have any. The others cannot be sent."""
+    written = {}
+    for key, value in values.items():
+        with suppress(TypeError, ValueError):
+            written[key] = json.loads(json.dumps(write(value)))
+    return written
+
+
+def _fields(hint: Hint) -> tuple[str, dict[str, Hint]]:
+    """The kind of a class with fields, and their annotations. A struct's tag counts as a field."""
+    cls, hints = hint.origin, hint.fields()
+    if is_typed_dict(cls):
+        return "TypedDict", hints
+    if not is_record(cls):
+        return "NamedTuple", {name: hints.get(name, ANY) for name in cls._fields}
+    fields = {name: hints.get(name, ANY) for name in field_names(cls)}
+    if issubclass(cls, msgspec.Struct) and (tag_field := cls.__struct_config__.tag_field):
+        fields[tag_field] = Hint(Literal[cls.__struct_config__.tag])
+    return "record", fields
+
+
+def _collection(hint: Hint) -> tuple[str, list[Hint]]:
+    """The kind of any other class, and the annotations of its items."""
+    cls, arguments = hint.origin, hint.arguments()
+    if issubclass(cls, abc.Mapping):
+        return "dict", [*arguments, ANY, ANY][:2]
+    if issubclass(cls, tuple) and arguments and arguments[-1].annotation is not Ellipsis:
+        return "tuple", arguments
+    if issubclass(cls, abc.Set):
+        return "set", arguments[:1] or [ANY]
+    if issubclass(cls, abc.Sequence) or cls in (abc.Collection, abc.Iterable):
+        return "list", arguments[:1] or [ANY]
+    return "other", arguments
