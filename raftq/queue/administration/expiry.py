@@ -3,7 +3,9 @@
 from itertools import islice
 from typing import Final
 
+from raftq import levels
 from raftq.machine import Meta
+from raftq.queue.consuming.bulk_expiry import OFFSETS_PER_WORK, block_around, expire_ranges
 from raftq.queue.consuming.held import Held
 from raftq.queue.consuming.requeueing import (
     DELIVERY_WORK,
@@ -13,7 +15,7 @@ from raftq.queue.consuming.requeueing import (
 from raftq.queue.effects import Effect
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
-from raftq.queue.structures.ranges import RangeSet
+from raftq.queue.structures.ranges import RangeSet, union
 
 _EXPIRY_WORK: Final = 3
 """The work of expiring one range in one subscription; see `tick.STEP_WORK`."""
@@ -27,12 +29,54 @@ def end_lifetimes(
     Adjacent batches are merged first, so that each range is withdrawn once.
     """
     state.touch(partition)
+    if block := _overdue_block(state, partition, most):
+        work, effects = _end_block(state, meta, partition, *block)
+        state.watch_schedules(partition)
+        return work, [*effects, *partition.freed]
     ended, work = _pop_step(partition, meta.log_time, most)
     pieces, effects = end_messages(state, meta, partition, ended)
     for schedule in partition.timers.lifetimes, partition.timers.arrivals:
         schedule.forget_some(partition.is_gone, most // _EXPIRY_WORK + 1)
     state.watch_schedules(partition)
     return work + pieces, [*effects, *partition.freed]
+
+
+def _overdue_block(state: State, partition: Partition, most: int) -> tuple[int, int] | None:
+    """The block around the next expiry, if an earlier tick has left that overdue and it is a short range."""
+    expiry = partition.timers.next_expiry()
+    if expiry is None or not state.has(levels.BULK_EXPIRY):
+        return None
+    expires_at, offset, schedule = expiry
+    if expires_at > state.shared.unfinished_tick:
+        return None
+    start, stop = block_around(offset, most // len(partition.subscriptions))
+    entry = schedule.first()
+    assert entry is not None, "the next expiry heads its schedule"
+    _, _, entry_stop = entry
+    return (start, stop) if entry_stop - offset <= stop - start else None
+
+
+def _end_block(
+    state: State, meta: Meta, partition: Partition, start: int, stop: int
+) -> tuple[int, list[Effect]]:
+    """Expire all that is due in [start, stop); return the work done and the effects."""
+    ended = union(
+        part
+        for schedule, cutoff in partition.timers.expiry_cutoffs(meta.log_time)
+        for part in schedule.pop_within(start, stop, cutoff)
+    )
+    effects: list[Effect] = []
+    work = _EXPIRY_WORK + len(ended) + ended.count() // 2
+    for subscription in partition.subscriptions.values():
+        spans, more = expire_ranges(state, partition, subscription, ended, meta.log_time)
+        work += spans * _EXPIRY_WORK + ended.count() // OFFSETS_PER_WORK
+        effects += more
+    for part in ended:
+        partition.line.annul(*part)
+        if partition.config.is_sqs:
+            work += _end_leases(state, meta, partition, part, effects) * DELIVERY_WORK
+    partition.trim()
+    return work, effects
 
 
 def end_messages(

@@ -32,6 +32,7 @@ from raftq.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, ProducerId
 from raftq.limits import MAX_ACK_RANGES, MAX_CURSORS, MAX_PRODUCERS, MAX_SUBSCRIBE_RANGES
 from raftq.machine import Applied, Meta
 from raftq.queue.administration import filter_rules
+from raftq.queue.administration.join_room import room_to_join
 from raftq.queue.administration.reconfigure import apply_to_backlog
 from raftq.queue.commands.core import (
     EARLIEST,
@@ -89,6 +90,7 @@ SORTED_AT_ONCE = 1_000
 """A new subscription with a longer backlog has it sorted by timestamp in steps."""
 _JOINED_AT_ONCE: Final = 500
 """A new subscription with more separate ranges in its backlog gets them from a sweep, if it can."""
+_SCATTERED: Final = "separate ranges of delayed or finished messages"
 
 
 def configure(state: State, meta: Meta, command: Configure) -> Result[Configured]:
@@ -288,18 +290,16 @@ def subscribe(state: State, meta: Meta, command: Subscribe) -> Result[Subscribed
                 f"{next_offset}, a subscription cannot start at {start}"
             )
         )
-    if state.has(levels.BACKLOGS_IN_STEPS) and _is_too_scattered(partition, start):
-        if _can_join_in_steps(partition):
-            if partition.config.is_bounded:
-                full = too_full(partition, *partition.may_count_again(start))
-                if full is not None:
-                    return Applied(full)
+    if state.has(levels.BACKLOGS_IN_STEPS) and _is_too_scattered(state, partition, start):
+        if _can_join_in_steps(state, partition):
+            if full := _too_full_to_join(state, partition, start):
+                return Applied(full)
             _join_in_steps(state, meta, partition, command, start)
             return Applied(still_joining(command.queue, name))
         return Applied(
             InvalidArgument(
                 f"queue {command.queue}, partition {command.partition} has over "
-                f"{MAX_SUBSCRIBE_RANGES} separate ranges of delayed or finished messages from offset "
+                f"{MAX_SUBSCRIBE_RANGES} {_SCATTERED} from offset "
                 f"{start} on, over all its subscriptions; subscribe at 'latest' or a later offset, or "
                 "when the backlog has drained"
             )
@@ -312,12 +312,25 @@ def subscribe(state: State, meta: Meta, command: Subscribe) -> Result[Subscribed
     return Applied(Subscribed(start), partition.subscriptions[name].available)
 
 
-def _can_join_in_steps(partition: Partition) -> bool:
-    """Released versions refuse the subscription in an ordered, fair or bounded queue, and their logs must replay.
+def is_refused_as_scattered(reply: object) -> bool:
+    """Whether this is the refusal of a subscription that `levels.SCATTERED_JOINS` would allow."""
+    return isinstance(reply, InvalidArgument) and _SCATTERED in str(reply)
+
+
+def _too_full_to_join(state: State, partition: Partition, start: int) -> QueueFull | None:
+    if not partition.config.is_bounded:
+        return None
+    if state.has(levels.SCATTERED_JOINS):
+        return too_full(partition, *room_to_join(partition, start))
+    return too_full(partition, *partition.may_count_again(start))
+
+
+def _can_join_in_steps(state: State, partition: Partition) -> bool:
+    """Lower levels refuse the subscription in an ordered, fair or bounded queue, and their logs must replay.
 
     No such log has a removal or a filter. Those keep a partition scattered, so a refusal would be for good.
     """
-    if partition.line.removed or partition.has_filtered:
+    if state.has(levels.SCATTERED_JOINS) or partition.line.removed or partition.has_filtered:
         return True
     traits = partition.traits
     return not (partition.config.is_bounded or traits.keys or traits.times)
@@ -348,7 +361,7 @@ def still_joining(queue: int, name: str) -> Busy:
     )
 
 
-def _is_too_scattered(partition: Partition, start: int) -> bool:
+def _is_too_scattered(state: State, partition: Partition, start: int) -> bool:
     finished = (each.finished for each in partition.subscriptions.values())
     sets = (partition.timers.scheduled.waiting, *partition.line.undeliverable, *finished)
     ranges = chain.from_iterable(each.covered(start, partition.next_offset) for each in sets)
@@ -358,7 +371,7 @@ def _is_too_scattered(partition: Partition, start: int) -> bool:
     ranges = chain(ranges, *dead)
     most = MAX_SUBSCRIBE_RANGES
     # A bounded queue prefers one command, which knows exactly whether the backlog fits.
-    if _can_join_in_steps(partition) and not partition.config.is_bounded:
+    if _can_join_in_steps(state, partition) and not partition.config.is_bounded:
         most = min(most, _JOINED_AT_ONCE)
     return next(islice(ranges, most, None), None) is not None
 

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable
 from itertools import chain, islice
 from typing import Final
 
+from raftq import levels
 from raftq.endings import PURGED, PURGED_DEAD, QUEUE_DELETED, RETENTION, SETTLED_BEFORE
 from raftq.errors import Busy, QueueFull
 from raftq.limits import MAX_SWEEPS, SECOND
@@ -228,13 +229,8 @@ class _Step:
             *(each.finished for each in others),
         ):
             stop, _ = next(islice(ranges.covered(start, stop), most, None), (stop, stop))
-        if partition.traits.size and partition.line.removed:
-            stop = _end_of_first(
-                partition.line.removed.missing(start, stop), self._most, default=stop
-            )
-        elif partition.traits.size:
-            levels = partition.traits.levels
-            stop = min(stop, (levels.skip_folded(start, stop) if levels else start) + self._most)
+        if partition.traits.size:
+            stop = self._end_of_ordered_step(start, stop)
         progress.cursor = stop
         kept = partition.gone(start, stop).missing(start, stop)
         for low, high in [alive for part in kept for alive in partition.line.receivable(*part)]:
@@ -243,6 +239,20 @@ class _Step:
             partition.revive(subscription, Span(low, high, 0, 0, ()))
             partition.record(WAITING, subscription, low, high)
         self._effects += subscription.available
+
+    def _end_of_ordered_step(self, start: int, stop: int) -> int:
+        """Shorten a step of `_join` in a queue that pays for each message, not for each range."""
+        partition = self._partition
+        if self._state.has(levels.SCATTERED_JOINS):
+            # Otherwise millions of settled messages between a few reminders would all take steps.
+            counted = partition.gone(start, stop).missing(start, stop)
+        elif partition.line.removed:
+            counted = partition.line.removed.missing(start, stop)
+        else:
+            priorities = partition.traits.levels
+            first = priorities.skip_folded(start, stop) if priorities else start
+            return min(stop, first + self._most)
+        return _end_of_first(counted, self._most, default=stop)
 
     def _evict(self) -> None:
         partition, progress = self._partition, self._progress

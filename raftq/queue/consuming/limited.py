@@ -10,7 +10,7 @@ from raftq.queue.ordering.ready_queue import take_ready
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
-from raftq.queue.structures.spans import BOUNDS, Span
+from raftq.queue.structures.spans import BOUNDS, Span, merge_equal
 
 Turn = tuple[Partition, Subscription, int]
 """Where to take messages, and at most how many."""
@@ -88,25 +88,8 @@ def take_messages(
         # `take_ready` stops counting bytes once it has `most`, but the receive may want more.
         message_bytes -= partition.sizes.total(map(BOUNDS, spans))
     if partition.is_fair:
-        spans = _merged(spans)
+        spans = merge_equal(spans)  # The result must not depend on how they were taken.
     return spans, messages - count, message_bytes
-
-
-def _merged(spans: list[Span]) -> list[Span]:
-    """Join equal neighbours, so that the result does not depend on how they were taken."""
-    merged: list[Span] = []
-    for span in spans:
-        if merged and merged[-1].stop == span.start:
-            start, _, count, failures, history = merged[-1]
-            if (
-                count == span.delivery_count
-                and failures == span.failures
-                and history == span.history
-            ):
-                merged[-1] = Span(start, span.stop, count, failures, history)
-                continue
-        merged.append(span)
-    return merged
 
 
 def may_lease_again(subscription: Subscription, offset: int) -> bool:

@@ -16,6 +16,7 @@ from raftq import levels
 from raftq.errors import Busy
 from raftq.limits import MAX_IN_FLIGHT_MESSAGES, SECOND
 from raftq.queue.commands.sweep import REDRIVE
+from raftq.queue.consuming.bulk_expiry import OFFSETS_PER_WORK, block_around, expire_ranges
 from raftq.queue.consuming.checked_source import CheckedSource
 from raftq.queue.consuming.receive_limit import receivable
 from raftq.queue.consuming.requeueing import expire
@@ -25,6 +26,7 @@ from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.sweeps import RUNNING
+from raftq.queue.structures.ranges import union
 from raftq.queue.structures.spans import Span
 
 EXPIRED_SPANS_MAX: Final = 200
@@ -60,7 +62,9 @@ def source_for(
     if expiry is not None:
         expires_at, _, _ = expiry
         if expires_at <= ticked:
-            return _Unexpired(source, partition, subscription, now, effects, ticked=ticked)
+            return _Unexpired(
+                source, partition, subscription, now, effects, state=state, ticked=ticked
+            )
     return source
 
 
@@ -105,6 +109,7 @@ def _awaits_requeue(state: State, subscription: Subscription) -> bool:
 class _Unexpired(CheckedSource):
     """Expires its head if a tick should have done so (rule 1)."""
 
+    state: State
     ticked: int
     """The log time of the tick that left timers due."""
 
@@ -122,19 +127,42 @@ class _Unexpired(CheckedSource):
                     stop, _ = later
                 return head._replace(stop=stop)
             _, expired_stop = expired
-            for span in subscription.ready_queue.withdraw(head.start, min(head.stop, expired_stop)):
-                self.effects += expire(self.partition, subscription, span, self.now)
-            self.ended += 1
-            if self.ended == EXPIRED_SPANS_MAX:
+            if self.state.has(levels.BULK_EXPIRY):
+                self._expire_with_block(head.start, min(head.stop, expired_stop))
+            else:
+                self._expire(head.start, min(head.stop, expired_stop))
+            if self.ended >= EXPIRED_SPANS_MAX:
                 self.effects += subscription.available  # So that another receive continues.
         return None
 
+    def _expire(self, start: int, stop: int) -> None:
+        for span in self.subscription.ready_queue.withdraw(start, stop):
+            self.effects += expire(self.partition, self.subscription, span, self.now)
+        self.ended += 1
+
+    def _expire_with_block(self, start: int, stop: int) -> None:
+        """Expire a part of the head, and the overdue messages around it."""
+        block = block_around(start, 2 * EXPIRED_SPANS_MAX)
+        overdue = union(
+            part
+            for schedule, cutoff in self.partition.timers.expiry_cutoffs(self.ticked)
+            for part in schedule.due_within(*block, cutoff)
+        )
+        self.ended += 1 + overdue.count() // OFFSETS_PER_WORK
+        overdue.include(start, stop)
+        spans, effects = expire_ranges(
+            self.state, self.partition, self.subscription, overdue, self.now
+        )
+        self.ended += spans
+        # A delayed message may have blocked its key for other receives.
+        self.effects += (*effects, *self.partition.freed_in(self.subscription))
+
     def _first_expired(self, start: int, stop: int) -> tuple[int, int] | None:
         """The first range that overlaps [start, stop) and was due to expire."""
-        lifetimes = self.partition.timers.lifetimes.overlapping(start, stop)
-        due = [(low, high) for expires_at, low, high in lifetimes if expires_at <= self.ticked]
-        if self.partition.timers.retention_us:
-            cutoff = self.ticked - self.partition.timers.retention_us
-            arrivals = self.partition.timers.arrivals.overlapping(start, stop)
-            due += [(low, high) for arrived_at, low, high in arrivals if arrived_at <= cutoff]
+        due = [
+            (low, high)
+            for schedule, cutoff in self.partition.timers.expiry_cutoffs(self.ticked)
+            for time, low, high in schedule.overlapping(start, stop)
+            if time <= cutoff
+        ]
         return min(due, default=None)

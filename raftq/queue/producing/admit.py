@@ -54,6 +54,7 @@ from raftq.limits import (
 )
 from raftq.machine import Admitted, DuplicateOf, Later, Verdict
 from raftq.queue import feature_level
+from raftq.queue.administration.join_room import room_to_join
 from raftq.queue.commands import move
 from raftq.queue.commands.activate import ActivateLevel
 from raftq.queue.commands.commit import Commit, with_stamps
@@ -450,7 +451,8 @@ class QueueAdmission:
     def _check_size_limit(
         self, count: int, partition: Partition, tail: _Tail | None, size: int
     ) -> Verdict | None:
-        if partition.line.removed and _may_crowd_out_joiner(count, partition, tail, size):
+        reserves_room = partition.line.removed or self._state.has(levels.SCATTERED_JOINS)
+        if reserves_room and _may_crowd_out_joiner(count, partition, tail, size):
             return Busy(
                 f"queue {partition.queue}, partition {partition.number} may need its room for the "
                 "backlog of a new subscription; retry",
@@ -688,11 +690,16 @@ def _may_crowd_out_joiner(count: int, partition: Partition, tail: _Tail | None, 
     starts = [each.start for each in partition.subscriptions.values() if each.is_joining]
     if not starts:
         return False
-    messages, message_bytes = partition.may_count_again(max(min(starts), partition.line.earliest))
+    start = max(min(starts), partition.line.earliest)
     if tail is not None:
-        messages += tail.messages - tail.unwanted
-        message_bytes += tail.message_bytes
-    return not partition.has_room(messages + count, message_bytes + size)
+        count += tail.messages - tail.unwanted
+        size += tail.message_bytes
+    # The rough bound costs less, and is enough unless the queue is nearly full.
+    for bound in Partition.may_count_again, room_to_join:
+        messages, message_bytes = bound(partition, start)
+        if not messages or partition.has_room(messages + count, message_bytes + size):
+            return False
+    return True
 
 
 def _over(

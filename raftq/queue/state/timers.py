@@ -35,6 +35,13 @@ class Timers:
     def schedules(self) -> tuple[Schedule, ...]:
         return self.scheduled, self.lifetimes, self.arrivals
 
+    def expiry_cutoffs(self, now: int) -> list[tuple[Schedule, int]]:
+        """Each schedule that expires messages, and the time up to which its entries have expired at `now`."""
+        cutoffs = [(self.lifetimes, now)]
+        if self.retention_us:
+            cutoffs.append((self.arrivals, now - self.retention_us))
+        return cutoffs
+
     def next_expiry(self) -> tuple[int, int, Schedule] | None:
         """The time and first offset of the range that expires next, and the schedule that it heads."""
         own = self.lifetimes.first()

@@ -106,6 +106,30 @@ class Schedule:
         rows = self._by_offset.overlapping(start, stop)
         return ((time, low, low + length) for low, length, time in rows)
 
+    def due_within(self, start: int, stop: int, time: int) -> list[tuple[int, int]]:
+        """The ascending ranges within [start, stop) that are due at `time`."""
+        ranges = _joined(self._due_rows(start, stop, time))
+        return [(max(low, start), min(high, stop)) for low, high in ranges]
+
+    def pop_within(self, start: int, stop: int, time: int) -> list[tuple[int, int]]:
+        """Remove and return the ranges of `due_within`. The rest of an entry keeps its time."""
+        rows = self._due_rows(start, stop, time)
+        self._by_time.remove([(due, low, length) for low, length, due in rows])
+        self._remove_by_offset(rows)
+        self.add([(due, low, start) for low, _, due in rows[:1] if low < start])
+        self.add(
+            [(due, stop, low + length) for low, length, due in rows[-1:] if low + length > stop]
+        )
+        return [(max(low, start), min(high, stop)) for low, high in _joined(rows)]
+
+    def _due_rows(self, start: int, stop: int, time: int) -> list[Integers]:
+        return [row for row in self._by_offset.overlapping(start, stop) if row[2] <= time]
+
+    def count_due(self, time: int, most: int) -> int:
+        """The number of entries that are due at `time`. It stops counting at `most`."""
+        due = takewhile((time + 1,).__gt__, self._by_time)
+        return len(list(islice(due, most)))
+
     def first(self) -> Entry | None:
         row = self._by_time.first()
         return None if row is None else (row[0], row[1], row[1] + row[2])

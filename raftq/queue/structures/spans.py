@@ -97,6 +97,23 @@ def joined(spans: Iterable[Span]) -> Iterator[tuple[int, int]]:
         yield start, stop
 
 
+def merge_equal(spans: list[Span]) -> list[Span]:
+    """Join the neighbours among ascending spans that have the same counts and history."""
+    merged: list[Span] = []
+    for span in spans:
+        if merged and merged[-1].stop == span.start:
+            start, _, count, failures, history = merged[-1]
+            if (
+                count == span.delivery_count
+                and failures == span.failures
+                and history == span.history
+            ):
+                merged[-1] = Span(start, span.stop, count, failures, history)
+                continue
+        merged.append(span)
+    return merged
+
+
 def not_taken(taken: list[Span], start: int, stop: int) -> list[tuple[int, int]]:
     """The parts of [start, stop) that `cut` did not find."""
     gaps = []

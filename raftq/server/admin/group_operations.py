@@ -29,7 +29,7 @@ from raftq.server.admin.all_readers import (
 )
 from raftq.server.dead_letters.read import dead_letter_reply
 from raftq.server.handlers.read import offset_at
-from raftq.server.routing.activation import activate_for_command
+from raftq.server.routing.activation import activate_for_command, activate_for_refusal
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.locks import Locks
 from raftq.server.routing.server_call import ServerCall
@@ -77,7 +77,11 @@ async def _propose(call: ServerCall, fields: ops.Propose) -> ops.Count:
     await activate_for_command(call, fields["header"])
     if fields["header"].startswith(bytes([CANCEL_READY])):
         fields = fields | {"header": await with_matches(call.group, fields["header"])}
-    reply = await _apply(call, fields)
+    try:
+        reply = await _apply(call, fields)
+    except InvalidArgument as refusal:
+        await activate_for_refusal(call, refusal)
+        raise
     # Not getattr: every reply is a tuple, and has a `count` method.
     return {"count": reply.count if isinstance(reply, Purged | Redriven) else 0}
 

@@ -1,6 +1,8 @@
 """Raises the feature level of a queue group for the request that is the first to need it."""
 
 from raftq import levels
+from raftq.errors import RETRY_SOON_SECONDS, Busy, RaftqError
+from raftq.queue.administration.operations import is_refused_as_scattered
 from raftq.queue.commands import layout
 from raftq.queue.feature_level import concerns_expiry, concerns_filters
 from raftq.server.routing.executors import require
@@ -29,6 +31,16 @@ async def activate_for_command(call: ServerCall, header: bytes) -> None:
         await activate(call, levels.QUEUE_WIDE_SUBSCRIPTIONS)
     elif header[0] == layout.CANCEL_READY:
         await _insist_on(call, levels.READY_CANCELS)
+
+
+async def activate_for_refusal(call: ServerCall, refusal: RaftqError) -> None:
+    """Raise the group's level if that lifts the refusal. Raises: Busy if it did, so that the caller retries.
+
+    A check before the proposal would miss a backlog that the commands in flight are about to scatter.
+    """
+    if is_refused_as_scattered(refusal) and await activate(call, levels.SCATTERED_JOINS):
+        text = "the subscription is about to read the backlog; retry to wait for that"
+        raise Busy(text, outcome="unknown", retry_after=RETRY_SOON_SECONDS)
 
 
 async def _insist_on(call: ServerCall, rule: levels.Rule) -> None:

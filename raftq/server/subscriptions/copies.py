@@ -32,7 +32,7 @@ from raftq.queue.commands.offsets import encode_set_cursor
 from raftq.queue.state import sweeps
 from raftq.queue.state.partition import Partition
 from raftq.queue_options import SubscriptionSpec
-from raftq.server.routing.activation import activate_for_command
+from raftq.server.routing.activation import activate_for_command, activate_for_refusal
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.locks import Locks
 from raftq.server.routing.server_call import ServerCall
@@ -222,4 +222,5 @@ async def _apply(call: ServerCall, headers: Sequence[bytes]) -> None:
     replies = [await outcome for outcome in outcomes]
     for reply in replies:
         if isinstance(reply, RaftqError):
+            await activate_for_refusal(call, reply)
             raise reply.with_traceback(None)

@@ -1,0 +1,62 @@
+"""Expires overdue messages a block of offsets at a time, with `levels.BULK_EXPIRY`.
+
+Expiring messages in the order of their times cuts each one out of its ready queue, at the cost of several
+searches. After an outage their neighbours are mostly overdue too, and one cut removes them all. Blocks are
+aligned, so that each is visited once, in whatever order the ticks and receives reach them.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from raftq.queue.consuming.requeueing import expire
+from raftq.queue.effects import Effect
+from raftq.queue.state.group import State
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+from raftq.queue.structures.spans import merge_equal
+
+ACTIVATING_ENTRIES = 4_096
+"""This many overdue expiry times in a group hold up receives for about a second, which is worth a level."""
+OFFSETS_PER_WORK: Final = 4
+"""Expiring this many neighbours costs as much as one span on its own."""
+
+
+def is_far_behind(state: State) -> bool:
+    """Whether the last tick has left so many expiries overdue that the group needs this rule."""
+    ticked = state.shared.unfinished_tick
+    if not ticked:
+        return False
+    missing = ACTIVATING_ENTRIES
+    for partition in state.activity.active.values():
+        for schedule, cutoff in partition.timers.expiry_cutoffs(ticked):
+            # A schedule may still list finished messages, which hold up nothing.
+            if schedule and (most := min(missing, partition.backlog.messages)):
+                missing -= schedule.count_due(cutoff, most)
+    return not missing
+
+
+def block_around(offset: int, most: int) -> tuple[int, int]:
+    """Return the largest aligned block of up to `most` offsets that contains this one."""
+    length = 1 << max(most.bit_length() - 1, 0)
+    start = offset - offset % length
+    return start, start + length
+
+
+def expire_ranges(
+    state: State,
+    partition: Partition,
+    subscription: Subscription,
+    ranges: Iterable[tuple[int, int]],
+    now: int,
+) -> tuple[int, list[Effect]]:
+    """Expire the ready and delayed messages in these ranges; return the number of spans and the effects."""
+    effects: list[Effect] = []
+    spans = 0
+    for start, stop in ranges:
+        first = subscription.finished.first_missing(max(start, subscription.start))
+        if first >= stop:
+            continue
+        for span in merge_equal(state.withdraw(partition, subscription, first, stop)):
+            effects += expire(partition, subscription, span, now)
+            spans += 1
+    return spans, effects[:1]  # Every span has the same effect.
