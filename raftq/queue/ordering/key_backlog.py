@@ -5,7 +5,9 @@ from bisect import bisect_left
 from typing import Final
 
 NOT_OFFERED: Final = -1
+"""The `entry` of a key that is not eligible."""
 _SLACK_MIN: Final = 64
+"""Fewer unused positions are not worth a copy of the array."""
 
 
 class KeyBacklog:
@@ -27,20 +29,23 @@ class KeyBacklog:
         """Its valid entry in the queue's heap."""
 
     def insert(self, offset: int) -> None:
-        """Moves the shorter side, because requeued messages belong near the front."""
-        offsets, at = self.offsets, self.at
-        place = bisect_left(offsets, offset, at)
-        if at and place - at < len(offsets) - place:
-            offsets[at - 1 : place - 1] = offsets[at:place]
-            offsets[place - 1] = offset
+        """Add an offset. It moves the shorter side, because requeued messages belong near the front."""
+        offsets = self.offsets
+        at = self.at
+        position = bisect_left(offsets, offset, at)
+        if at and position - at < len(offsets) - position:
+            offsets[at - 1 : position - 1] = offsets[at:position]
+            offsets[position - 1] = offset
             self.at = at - 1
         else:
-            offsets.insert(place, offset)
+            offsets.insert(position, offset)
 
     def remove(self, start: int, stop: int) -> None:
         """Remove the offsets in [start, stop)."""
-        offsets, at = self.offsets, self.at
-        low, high = bisect_left(offsets, start, at), bisect_left(offsets, stop, at)
+        offsets = self.offsets
+        at = self.at
+        low = bisect_left(offsets, start, at)
+        high = bisect_left(offsets, stop, at)
         if low - at < len(offsets) - high:
             offsets[at + high - low : high] = offsets[at:low]
             self.skip(high - low)
@@ -48,7 +53,8 @@ class KeyBacklog:
             del offsets[low:high]
 
     def skip(self, count: int) -> None:
-        """Remove the first offsets."""
+        """Remove the first `count` offsets, and free their memory once they make up half of the array."""
         self.at += count
         if self.at >= _SLACK_MIN and 2 * self.at >= len(self.offsets):
-            self.offsets, self.at = self.offsets[self.at :], 0
+            self.offsets = self.offsets[self.at :]
+            self.at = 0
