@@ -11,59 +11,82 @@ from raftq.queue.structures.deferred import array_chunks, read_numbers
 
 
 class KeyRates:
-    """Its clock advances only when a receive or a tick is applied."""
+    """A token bucket for each key. Its clock advances only when a receive or a tick is applied."""
 
     __slots__ = ("_empty", "_full_at", "_now", "rates")
 
     def __init__(self, keyless: Rate, key: Rate) -> None:
         self.rates = (keyless, key)
+        """Indexed by whether the messages have a key, that is, by `key != 0`."""
         self._full_at = OrderedDict[int, int]()
-        """By key, in the order of their last deliveries."""
+        """When each key's bucket will be full, in the order of their last deliveries."""
         self._empty: list[tuple[int, int]] = []
         """A heap of the time of the next token, and the key, of each empty bucket; derived."""
         self._now = 0
+        """The log time in nanoseconds, which is the unit of the other times too."""
 
     def __len__(self) -> int:
         return len(self._full_at)
 
     def change(self, keyless: Rate, key: Rate) -> None:
-        """Each bucket keeps its number of spent tokens."""
-        old, buckets, now = self.rates, self._full_at, self._now
-        self.rates, self._full_at, self._empty = (keyless, key), OrderedDict(), []
-        for each, full_at in buckets.items():
+        """Set new rates. Each bucket keeps its number of spent tokens."""
+        old_rates = self.rates
+        buckets = self._full_at
+        now = self._now
+        self.rates = (keyless, key)
+        self._full_at = OrderedDict()
+        self._empty = []
+        for key_hash, full_at in buckets.items():
             if full_at > now:
-                self._store(each, self.rates[each != 0].take_over(old[each != 0], full_at, now))
+                old_rate = old_rates[key_hash != 0]
+                new_rate = self.rates[key_hash != 0]
+                self._store(key_hash, new_rate.take_over(old_rate, full_at, now))
 
     def tokens(self, key: int) -> int:
+        """Return how many messages of the key may be delivered now."""
         return self.rates[key != 0].tokens(self._full_at.get(key, 0), self._now)
 
     def spend(self, key: int, tokens: int) -> None:
-        spent = self.rates[key != 0].spend(self._full_at.pop(key, 0), self._now, tokens)
-        self._store(key, spent)
+        """Take tokens from the key's bucket."""
+        full_at = self._full_at.pop(key, 0)
+        self._store(key, self.rates[key != 0].spend(full_at, self._now, tokens))
 
     def _store(self, key: int, full_at: int) -> None:
+        """Record when the key's bucket will be full, and if it is empty, when it gets its next token."""
         self._full_at[key] = full_at
-        if (time := self.rates[key != 0].next_token(full_at)) > self._now:
-            heappush(self._empty, (time, key))
+        token_at = self.rates[key != 0].next_token(full_at)
+        if token_at > self._now:
+            heappush(self._empty, (token_at, key))
 
     def advance(self, log_time: int) -> list[int]:
-        """Returns the keys whose buckets were empty and no longer are."""
+        """Set the clock, and forget full buckets. Returns the keys whose buckets were empty and no longer are."""
         now = self._now = max(self._now, log_time * NANOS)
         refilled = []
-        while self._empty and self._empty[0][0] <= now:
-            refilled.append(heappop(self._empty)[1])
+        while self._empty:
+            token_at, key = self._empty[0]
+            if token_at > now:
+                break
+            heappop(self._empty)
+            refilled.append(key)
         while self._full_at and next(iter(self._full_at.values())) <= now:
             self._full_at.popitem(last=False)
         return refilled
 
     def refill_at(self) -> int:
         """The log time at which to advance; 0 if no bucket is empty."""
-        return self.rates[1].refill_micros(self._empty[0][0], self._now) if self._empty else 0
+        if not self._empty:
+            return 0
+        token_at, _ = self._empty[0]
+        _, key_rate = self.rates
+        return key_rate.refill_micros(token_at, self._now)
 
     def shift(self, micros: int) -> Steps:
-        old, nanos = list(self._full_at.items()), micros * NANOS
-        self._now, self._empty = max(self._now + nanos, 0), []
-        for some in batches(old):
+        """Convert its times to those of a group whose log time is `micros` ahead."""
+        buckets = list(self._full_at.items())
+        nanos = micros * NANOS
+        self._now = max(self._now + nanos, 0)
+        self._empty = []
+        for some in batches(buckets):
             for key, full_at in some:
                 self._store(key, max(full_at + nanos, 0))
             yield
@@ -73,6 +96,7 @@ class KeyRates:
         return [self._now, *(array_chunks(array("Q", each), 0) for each in columns)]
 
     def restore(self, encoded: list[Any]) -> Steps:
+        """Load the result of `encoded` into an empty set of buckets."""
         self._now, keys, times = encoded
         for some in batches(zip(read_numbers(keys), read_numbers(times), strict=True)):
             for key, full_at in some:
