@@ -18,7 +18,7 @@ from raftq.queue.structures.spans import Span, SpanFields, read_spans
 
 
 def _spans(rows: Iterable[Row]) -> Iterator[Span]:
-    return (read_row(row)[0] for row in rows)
+    return (span for span, _, _, _ in map(read_row, rows))
 
 
 class WaitingSpans:
@@ -40,7 +40,9 @@ class WaitingSpans:
         return self._rows.messages
 
     def first(self) -> Span:
-        return read_row(self._rows.first())[0]
+        """Return the span with the lowest offsets. There must be one."""
+        span, _, _, _ = read_row(self._rows.first())
+        return span
 
     def at(self, offset: int) -> Span | None:
         """The span that contains the offset."""
@@ -70,15 +72,17 @@ class WaitingSpans:
         """Move the first `count` messages to `taken`, and return how many were missing."""
         if not count or not self._rows:
             return count
-        rows, rest = [], []
+        rows = []
+        rest = []
         for row in self._rows:
             rows.append(row)
             span = read_span(row)
-            count -= span[1] - span[0]
-            if count < 0:
-                start, stop, delivery_count, failures, history = span
+            start, stop, delivery_count, failures, history = span
+            count -= stop - start
+            if count < 0:  # The span has that many messages too many.
                 rest.append(narrowed(row, stop + count, stop))
-                span, count = (start, stop + count, delivery_count, failures, history), 0
+                span = (start, stop + count, delivery_count, failures, history)
+                count = 0
             taken.append(span)
             if not count:
                 break
@@ -89,7 +93,10 @@ class WaitingSpans:
 
     def withdraw(self, start: int, stop: int) -> list[Span]:
         """Remove and return the messages in [start, stop)."""
-        return list(_spans(self._rows.cut(start, stop)[1])) if self._rows else []
+        if not self._rows:
+            return []
+        _, inside, _ = self._rows.cut(start, stop)
+        return list(_spans(inside))
 
     def withdraw_ranges(self, ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
         """Remove the messages in disjoint ascending ranges, and return their ranges."""
