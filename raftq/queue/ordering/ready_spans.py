@@ -21,7 +21,9 @@ class ReadySpans:
 
     def __init__(self) -> None:
         self.new = RangeSet()
+        """Messages that were never delivered."""
         self.waiting = WaitingSpans()
+        """The others, with their histories."""
 
     @property
     def messages(self) -> int:
@@ -34,10 +36,12 @@ class ReadySpans:
             self.new.add(span.start, span.stop)
 
     def first(self) -> int | None:
-        new = next(iter(self.new))[0] if self.new else None
+        """Return the lowest offset; None if the set is empty."""
+        new = START(next(iter(self.new))) if self.new else None
         if not self.waiting:
             return new
-        return self.waiting.first().start if new is None else min(new, self.waiting.first().start)
+        waiting = self.waiting.first().start
+        return waiting if new is None else min(new, waiting)
 
     def one(self, offset: int) -> Span:
         """The span of one member."""
@@ -60,17 +64,17 @@ class ReadySpans:
             taken.append((start, stop, 0, 0, ()))
 
     def take_all(self, offsets: list[int], taken: list[SpanFields]) -> None:
-        """`take` for ascending members."""
+        """Move ascending members to `taken`, with neighbours joined."""
         if not offsets:
             return
-        begins = [True, *[offset != last + 1 for last, offset in pairwise(offsets)]]
-        starts = list(compress(offsets, begins))
-        stops = [last + 1 for last in compress(offsets, [*begins[1:], True])]
+        gaps = [offset != last + 1 for last, offset in pairwise(offsets)]
+        starts = list(compress(offsets, [True, *gaps]))
+        stops = [last + 1 for last in compress(offsets, [*gaps, True])]
         if self.waiting:
             for start, stop in zip(starts, stops, strict=True):
                 self.take(start, stop, taken)
         else:
-            deque(map(self.new.remove, starts, stops), 0)
+            deque(map(self.new.remove, starts, stops), maxlen=0)  # Faster than a loop.
             taken += zip(starts, stops, repeat(0), repeat(0), repeat(()))
 
     def withdraw(self, start: int, stop: int) -> list[Span]:
@@ -84,5 +88,7 @@ class ReadySpans:
         return [self.new.chunks(), self.waiting.encoded()]
 
     def restore(self, encoded: list[Any]) -> Steps:
-        yield from self.new.restore(*encoded[0])
-        yield from self.waiting.restore(encoded[1])
+        """Load the result of `encoded` into an empty set."""
+        new, waiting = encoded
+        yield from self.new.restore(*new)
+        yield from self.waiting.restore(waiting)
