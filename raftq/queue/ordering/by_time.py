@@ -20,15 +20,18 @@ from raftq.queue.structures.spans import ROWS_PER_SPAN, START, Span, SpanFields,
 
 _SIGN: Final = 1 << 63
 """Added to a timestamp, so that negative ones sort first."""
+_TIME_BYTES: Final = 8
 _END: Final = 1 << 64
 
 
 def _spans(rows: Iterable[Row]) -> Iterator[Span]:
-    return (read_row(row)[0] for row in rows)
+    return (span for span, _, _, _ in map(read_row, rows))
 
 
 def _untimed(row: Row) -> Row:
-    return row[0][8:], row[1]
+    """Turn a row of `_by_time` into the span's own row."""
+    numbers, text = row
+    return numbers[_TIME_BYTES:], text
 
 
 class ByTime:
@@ -62,10 +65,18 @@ class ByTime:
         return 0 if self.unsorted else self.messages
 
     def _timed(self, rows: Iterable[Row]) -> list[Row]:
+        """Turn spans' rows into those of `_by_time`."""
         times = self._times
-        return [((times[bounds(row)[0]] + _SIGN).to_bytes(8) + row[0], row[1]) for row in rows]
+        timed = []
+        for row in rows:
+            numbers, text = row
+            start, _ = bounds(row)
+            prefix = (times[start] + _SIGN).to_bytes(_TIME_BYTES)
+            timed.append((prefix + numbers, text))
+        return timed
 
     def _add(self, spans: Iterable[SpanFields]) -> None:
+        """Add spans to both sets, split wherever the timestamp changes."""
         runs = self._times.runs
         rows = [
             span_row((start, stop, count, failures, history))
@@ -79,20 +90,23 @@ class ByTime:
         self.wake([(start, stop)])
 
     def publish_unsorted(self, start: int, stop: int) -> None:
-        """`publish` that leaves the work to `sort_some`."""
+        """Add new messages, and leave their sorting to `sort_some`."""
         self.unsorted.add(start, stop)
         self.messages += stop - start
 
     def sort_some(self, most: int) -> int:
         """Sort up to `most` of the unsorted messages, and return how many."""
-        left, spans = most, list[SpanFields]()
+        left = most
+        sorted_end = 0
+        spans: list[SpanFields] = []
         for start, stop in self.unsorted:
-            spans.append((start, min(stop, start + left), 0, 0, ()))
-            left -= spans[-1][1] - start
+            sorted_end = min(stop, start + left)
+            spans.append((start, sorted_end, 0, 0, ()))
+            left -= sorted_end - start
             if not left:
                 break
         if spans:
-            self.unsorted.forget_below(spans[-1][1])
+            self.unsorted.forget_below(sorted_end)
             self._add(spans)
         return most - left
 
@@ -113,19 +127,24 @@ class ByTime:
         """No message waits for another."""
 
     def head(self) -> Span | None:
-        return read_row(_untimed(self._by_time.first()))[0] if self.deliverable else None
+        if not self.deliverable:
+            return None
+        span, _, _, _ = read_row(_untimed(self._by_time.first()))
+        return span
 
     def take_head(self, stop: int) -> None:
-        self.take(stop - bounds(_untimed(self._by_time.first()))[0], [])
+        start, _ = bounds(_untimed(self._by_time.first()))
+        self.take(stop - start, [])
 
     def take(self, count: int, taken: list[SpanFields]) -> int:
         left = count = min(count, self.deliverable)
         if not count:
             return 0
-        rows, rest = [], []
+        rows = []
+        rest = []
         for timed in self._by_time:
             rows.append(timed)
-            span = read_row(_untimed(timed))[0]
+            span, _, _, _ = read_row(_untimed(timed))
             if span.stop - span.start > left:
                 rest.append(narrowed(_untimed(timed), span.start + left, span.stop))
                 span = span._replace(stop=span.start + left)
@@ -153,6 +172,7 @@ class ByTime:
         return sorted(found, key=START)
 
     def in_delivery_order(self, held: list[Span]) -> list[Span]:
+        """Sort a delivery's spans by timestamp, and equal timestamps by offset."""
         pieces = [
             (time, span._replace(start=start, stop=stop))
             for span in held
@@ -167,7 +187,8 @@ class ByTime:
     def oldest(self) -> int | None:
         firsts = [start for start, _ in islice(self.unsorted, 1)]
         if self._by_offset:
-            firsts.append(bounds(self._by_offset.first())[0])
+            start, _ = bounds(self._by_offset.first())
+            firsts.append(start)
         return min(firsts, default=None)
 
     def tried(self, start: int = 0, stop: int = _END) -> Iterable[Span]:
@@ -180,6 +201,7 @@ class ByTime:
         return [combine(values if self.messages else [], spans.inline)]
 
     def restore(self, encoded: list[Any], outstanding: Iterable[Span]) -> Steps:
+        """Load the result of `encoded`. Snapshots from before feature level 3 have a plain list of spans."""
         del outstanding
         (stored,) = encoded
         if not isinstance(stored, Chunks):
