@@ -35,6 +35,7 @@ class Page(NamedTuple):
         return sum([len(each) * each.itemsize for each in self])
 
     def runs(self, first: int = 0) -> Iterator[Run]:
+        """Yield its runs, from run number `first` on."""
         starts, edges, values = self
         for at in range(first, len(starts)):
             base = starts[at] - edges[at]
@@ -42,23 +43,27 @@ class Page(NamedTuple):
 
 
 def _fits(values: int, runs: int) -> bool:
+    """Whether one page has room for so many values and runs."""
     return values <= PAGE_VALUES and runs <= PAGE_RUNS
 
 
 def _paged(runs: Iterable[Run]) -> list[Page]:
+    """Copy ascending runs into new pages."""
     pages: list[Page] = []
     for values, base, first, stop in runs:
         for start in range(first, stop, PAGE_VALUES):
             some = values[start - base : min(start + PAGE_VALUES, stop) - base]
             if not pages or not _fits(len(pages[-1].values) + len(some), len(pages[-1].starts) + 1):
                 pages.append(Page(array("Q"), array("H", (0,)), values[:0]))
-            pages[-1].starts.append(start)
-            pages[-1].values.extend(some)
-            pages[-1].edges.append(len(pages[-1].values))
+            page = pages[-1]
+            page.starts.append(start)
+            page.values.extend(some)
+            page.edges.append(len(page.values))
     return pages
 
 
 def _without(page: Page, gone: RangeSet) -> list[Page]:
+    """Return the pages that replace this one when the offsets in `gone` are dropped."""
     if gone.first_missing(page.starts[0]) >= page.stop:
         return []
     if not any(gone.overlaps(start, stop) for _, _, start, stop in page.runs()):
@@ -78,6 +83,7 @@ class SparseValues:
     def __init__(self) -> None:
         self.pages: list[Page] = []
         self._stops: list[int] = []
+        """The offset after each page, for binary searches."""
         self.size = 0
         """In bytes."""
 
@@ -103,18 +109,22 @@ class SparseValues:
         """The parts of [start, stop) that have values, ascending. They may touch."""
         for number in range(bisect_right(self._stops, start), len(self.pages)):
             page = self.pages[number]
-            for values, base, low, high in page.runs(max(bisect_right(page.starts, start) - 1, 0)):
+            first_run = max(bisect_right(page.starts, start) - 1, 0)
+            for values, base, low, high in page.runs(first_run):
                 if max(low, start) >= stop:
                     return
                 if high > start:
                     yield values, base, max(low, start), min(high, stop)
 
     def runs_backwards(self, start: int, stop: int) -> Iterator[Run]:
-        for number in range(min(bisect_left(self._stops, stop), len(self.pages) - 1), -1, -1):
+        """Yield the same parts as `runs`, descending."""
+        last_page = min(bisect_left(self._stops, stop), len(self.pages) - 1)
+        for number in range(last_page, -1, -1):
             page = self.pages[number]
             if page.stop <= start:
                 return
-            yield from reversed(list(self.runs(max(page.starts[0], start), min(page.stop, stop))))
+            runs = self.runs(max(page.starts[0], start), min(page.stop, stop))
+            yield from reversed(list(runs))
 
     def extend(self, runs: Iterable[Run]) -> None:
         """Copy runs that are above all others."""
@@ -128,22 +138,26 @@ class SparseValues:
                 continue
             low = bisect_right(self._stops, max(start, done))
             high = bisect_left(self._stops, stop) + 1
-            if not (old := self.pages[low:high]):
+            old = self.pages[low:high]
+            if not old:
                 return
             done = old[-1].stop
             self._merge(low, high, [new for page in old for new in _without(page, gone)])
 
     def forget_below(self, offset: int) -> None:
         """Drop the pages that are wholly below `offset`."""
-        if count := bisect_right(self._stops, offset):
+        count = bisect_right(self._stops, offset)
+        if count:
             self._replace(0, count, [])
 
     def _merge(self, low: int, high: int, pages: list[Page]) -> None:
-        """`_replace` that joins neighbours which fit in one page."""
-        before, merged = max(low - 1, 0), list[Page]()
+        """Replace the pages numbered [low, high), and join neighbours that fit in one page."""
+        before = max(low - 1, 0)
+        merged: list[Page] = []
         for page in *self.pages[before:low], *pages, *self.pages[high : high + 1]:
             pair = [*merged[-1:], page]
-            values, runs = sum(len(p.values) for p in pair), sum(len(p.starts) for p in pair)
+            values = sum(len(each.values) for each in pair)
+            runs = sum(len(each.starts) for each in pair)
             if merged and _fits(values, runs):
                 merged[-1:] = _paged(run for each in pair for run in each.runs())
             else:
@@ -151,6 +165,7 @@ class SparseValues:
         self._replace(before, high + 1, merged)
 
     def _replace(self, low: int, high: int, pages: list[Page]) -> None:
+        """Replace the pages numbered [low, high), and update what is derived from them."""
         self.size -= sum([page.size for page in self.pages[low:high]])
         self.size += sum([page.size for page in pages])
         self.pages[low:high] = pages
