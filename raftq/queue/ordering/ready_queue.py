@@ -112,7 +112,9 @@ class ReadyQueue(SpanSource, Protocol):
         """The ready spans with messages in [start, stop) that have been delivered before, in any order."""
         ...
 
-    def encoded(self) -> list[Any]: ...
+    def encoded(self) -> list[Any]:
+        """Return its state for a snapshot."""
+        ...
 
     def restore(self, encoded: list[Any], outstanding: Iterable[Span]) -> Steps | None:
         """Load the result of `encoded` into an empty queue. `outstanding` is in flight or waiting for a retry."""
@@ -134,7 +136,8 @@ def take_ready(
         count = ready_queue.take(count, taken)
         if not count:
             break
-        messages, first = messages - count, False
+        messages -= count
+        first = False
         if messages:
             message_bytes -= sizes.total(map(BOUNDS, taken[before:]))
     while messages and (first or message_bytes > 0):
@@ -164,10 +167,13 @@ def _delivered(taken: list[SpanFields]) -> list[Span]:
     rows: list[SpanFields] = []
     end = -1
     for start, stop, count, failures, history in taken:
-        if start == end and rows[-1][2:] == (count + 1, failures, history):
-            rows[-1] = (rows[-1][0], stop, count + 1, failures, history)
-        else:
-            rows.append((start, stop, count + 1, failures, history))
+        merged_start = start
+        if start == end:
+            last_start, _, last_count, last_failures, last_history = rows[-1]
+            if last_count == count + 1 and last_failures == failures and last_history == history:
+                merged_start = last_start
+                del rows[-1]
+        rows.append((merged_start, stop, count + 1, failures, history))
         end = stop
     rows.sort(key=START)
     return as_spans(rows)
@@ -215,7 +221,7 @@ class FifoQueue:
         self.messages += stop - start
 
     def publish_ranges(self, ranges: list[tuple[int, int]]) -> None:
-        """`publish` for ascending ranges that do not touch, at a fraction of the cost."""
+        """Publish ascending ranges that do not touch, at a fraction of the cost of one call for each."""
         self.publish(*ranges[0])
         if len(ranges) > 1:
             self.wake(ranges[1:-1])
@@ -270,6 +276,7 @@ class FifoQueue:
         return count
 
     def _take_new(self, count: int, taken: list[SpanFields]) -> None:
+        """Move the first `count` messages of the new range to `taken`. The caller adjusts `messages`."""
         taken.append((self.first, self.first + count, 0, 0, ()))
         self.first += count
 
@@ -277,14 +284,15 @@ class FifoQueue:
         """The order does not depend on deliveries."""
 
     def withdraw_waiting(self, start: int, stop: int) -> list[Span]:
-        """`withdraw` for the messages outside the new range."""
+        """Remove and return the messages in [start, stop) that are outside the new range."""
         found = self.waiting.withdraw(start, stop)
         self.messages -= sum([span.stop - span.start for span in found])
         return found
 
     def withdraw(self, start: int, stop: int) -> list[Span]:
         found: list[Span] = []
-        low, high = max(start, self.first), min(stop, self.last)
+        low = max(start, self.first)
+        high = min(stop, self.last)
         if low < high:
             found += self.new(low, high)
             if self.first < low and high < self.last:
@@ -299,7 +307,7 @@ class FifoQueue:
         return self.withdraw_waiting(start, stop) + found
 
     def withdraw_ranges(self, ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
-        """`withdraw` for disjoint ascending ranges, at a fraction of the cost. It returns only offsets."""
+        """Withdraw disjoint ascending ranges in one pass. Returns only the offsets, not the spans."""
         found = self.waiting.withdraw_ranges(ranges)
         passed: list[tuple[int, int]] = []
         for start, stop in ranges:
@@ -326,8 +334,10 @@ class FifoQueue:
         return []
 
     def oldest(self) -> int | None:
-        new = [self.first] if self.first < self.last else []
-        return min([self.waiting.first().start, *new] if self.waiting else new, default=None)
+        firsts = [self.first] if self.first < self.last else []
+        if self.waiting:
+            firsts.append(self.waiting.first().start)
+        return min(firsts, default=None)
 
     def tried(self, start: int = 0, stop: int = OFFSETS_END) -> Iterable[Span]:
         return self.waiting.tried(start, stop)
