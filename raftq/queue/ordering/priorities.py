@@ -14,6 +14,7 @@ from raftq.queue.structures.spans import START, Span, SpanFields
 
 LOWER_EVERY: Final = 10
 """While lower levels have messages, they get every tenth one delivered, in rotation."""
+_ANY_NUMBER: Final = 1 << 62
 
 
 class PriorityScheduler:
@@ -32,7 +33,7 @@ class PriorityScheduler:
         if not ready:
             return None
         if len(ready) == 1:
-            return ready[0], 1 << 62
+            return ready[0], _ANY_NUMBER
         if self.higher < LOWER_EVERY - 1:
             return ready[-1], LOWER_EVERY - 1 - self.higher
         # The next level below the one served last, wrapping around.
@@ -115,6 +116,7 @@ class PriorityLevel(FifoQueue):
         return self._level_of.count(self._level, max(start, self.first), min(stop, self.last))
 
     def _advance(self) -> None:
+        """Move `first` to this level's next new message, which restores the invariant."""
         self.first = self._level_of.find(self._level, self.first, self.last)
 
     def next_new(self, count: int) -> list[int]:
@@ -128,13 +130,13 @@ class PriorityLevel(FifoQueue):
         self._advance()
 
     def publish(self, start: int, stop: int) -> None:
-        """The range holds new messages of all levels."""
+        """Add this level's messages from a range that holds new messages of all levels."""
         super().publish(start, stop)
         self.messages -= stop - start - self.count_new(start, stop)
         self._advance()
 
     def publish_others(self, start: int, stop: int) -> None:
-        """`publish` for a range without messages of this level, which need not be searched."""
+        """Pass over new messages of which none has this level, without searching them."""
         if self.first == self.last:
             self.first = self.last = stop
         elif start == self.last:
@@ -148,6 +150,7 @@ class PriorityLevel(FifoQueue):
         return start, self._level_of.end_of_last(self._level, start, stop)
 
     def _set_aside(self, stop: int) -> None:
+        """Copy the new range below `stop` to `waiting`: from feature level 3, as one mixed span."""
         if not self._traits.is_stepped:
             super()._set_aside(stop)
             return
@@ -161,7 +164,7 @@ class PriorityLevel(FifoQueue):
             self._others += stop - start - own
 
     def wake(self, ranges: list[tuple[int, int]]) -> None:
-        """The ranges hold messages of all levels. It needs feature level 3."""
+        """Make this level's messages in the ranges ready, as mixed spans. It needs feature level 3."""
         ranges = [(low, high) for low, high in starmap(self._trimmed, ranges) if low < high]
         own = sum([self._level_of.count(self._level, *part) for part in ranges])
         self.waiting.add_fresh(ranges)
@@ -191,7 +194,7 @@ class PriorityLevel(FifoQueue):
                 continue
             before = len(taken)
             stop = self._level_of.take(self._level, start, stop, left, taken)
-            own = sum([span[1] - span[0] for span in taken[before:]])
+            own = sum([high - low for low, high, _, _, _ in taken[before:]])
             self.waiting.take(stop - start, [])
             self._others -= stop - start - own
             self.messages -= own
@@ -202,10 +205,12 @@ class PriorityLevel(FifoQueue):
         if not self._others or start >= stop:
             return super().withdraw_waiting(start, stop)
         # What is left of a mixed span must begin and end with this level.
-        if (span := self.waiting.at(start)) is not None:
-            start = self._level_of.end_of_last(self._level, span.start, start)
-        if (span := self.waiting.at(stop - 1)) is not None:
-            stop = self._level_of.find(self._level, stop, span.stop)
+        first_span = self.waiting.at(start)
+        if first_span is not None:
+            start = self._level_of.end_of_last(self._level, first_span.start, start)
+        last_span = self.waiting.at(stop - 1)
+        if last_span is not None:
+            stop = self._level_of.find(self._level, stop, last_span.stop)
         found: list[Span] = []
         for span in self.waiting.withdraw(start, stop):
             parts = [span] if span.delivery_count else self.new(span.start, span.stop)
@@ -231,7 +236,10 @@ class PriorityLevel(FifoQueue):
             self._advance()
 
     def encoded(self) -> list[Any]:
-        return [*super().encoded(), *([self._others] if self._others else [])]
+        fields = super().encoded()
+        if self._others:
+            fields.append(self._others)
+        return fields
 
     def restore(self, encoded: list[Any], outstanding: Iterable[Span]) -> Steps:
         first, last, waiting, *others = encoded
@@ -252,7 +260,9 @@ class PriorityQueue:
         self._fifos = [PriorityLevel(level, traits) for level in range(levels)]
         self._scheduler = PriorityScheduler()
         self._ready: list[int] = []
+        """The levels that had messages at the last `head`."""
         self._chosen = 0
+        """The level of that head."""
 
     @property
     def messages(self) -> int:
@@ -280,7 +290,7 @@ class PriorityQueue:
                 fifo.publish_others(start, stop)
 
     def publish_ranges(self, ranges: list[tuple[int, int]]) -> None:
-        """`publish` for ascending ranges that do not touch, without visiting every level for each."""
+        """Publish ascending ranges that do not touch, without visiting every level for each."""
         self.publish(*ranges[0])
         if len(ranges) == 1:
             return
@@ -329,10 +339,13 @@ class PriorityQueue:
         self._scheduler.took(self._chosen, before - fifo.messages, self._ready)
 
     def _ready_levels(self) -> list[int]:
+        """Return the levels that have messages, ascending."""
         return [level for level, fifo in enumerate(self._fifos) if fifo.messages]
 
     def take(self, count: int, taken: list[SpanFields]) -> int:
-        left, scheduler, ready = count, self._scheduler, self._ready_levels()
+        left = count
+        scheduler = self._scheduler
+        ready = self._ready_levels()
         while left and (chosen := scheduler.choose(ready)):
             level, most = chosen
             fifo = self._fifos[level]
@@ -354,12 +367,14 @@ class PriorityQueue:
         fifos = self._fifos
         scheduler = PriorityScheduler(self._scheduler.higher, self._scheduler.turn)
         counts = scheduler.share(messages, [fifo.messages for fifo in fifos])
-        shares = [(fifo, count) for fifo, count in zip(fifos, counts, strict=True) if count][::-1]
+        shares = [(fifo, count) for fifo, count in zip(fifos, counts, strict=True) if count]
+        shares.reverse()  # The highest priority is delivered first.
         if any(fifo.waiting for fifo, _ in shares):
             return None
         found = [fifo.next_new(count) for fifo, count in shares]
         edges = list(chain.from_iterable(found))
-        starts, stops = edges[::2], edges[1::2]
+        starts = edges[::2]
+        stops = edges[1::2]
         # The bound differs between replicas, so it may only save the exact check.
         may_exceed = sum(counts) * sizes.size_bound >= message_bytes
         if may_exceed and sizes.total_sorted(sorted(starts), sorted(stops)) >= message_bytes:
@@ -373,10 +388,12 @@ class PriorityQueue:
         """The order does not depend on deliveries."""
 
     def withdraw(self, start: int, stop: int) -> list[Span]:
-        fifos, found = self._fifos, []
+        fifos = self._fifos
+        found: list[Span] = []
         firsts = [fifo.first for fifo in fifos if fifo.first < fifo.last]
         if firsts and start <= min(firsts):
-            begin, end = max(firsts), min(stop, fifos[0].last)
+            begin = max(firsts)
+            end = min(stop, fifos[0].last)
             if begin < end and sum([fifo.count_new(begin, end) for fifo in fifos]) == end - begin:
                 # No level has delivered anything from `begin` on, so one span covers it.
                 found.append(Span(begin, end, 0, 0, ()))
@@ -388,7 +405,9 @@ class PriorityQueue:
         return found
 
     def in_delivery_order(self, held: list[Span]) -> list[Span]:
-        return list(chain.from_iterable(reversed(self._level_of.grouped(held, len(self._fifos)))))
+        """Sort a delivery's spans by descending priority, and each priority by offset."""
+        by_level = self._level_of.grouped(held, len(self._fifos))
+        return list(chain.from_iterable(reversed(by_level)))
 
     def successors(self, held: list[Span], given: list[Span]) -> list[tuple[int, int]]:
         del held, given
