@@ -19,6 +19,18 @@ _TYPED_SUFFIX: Final = " (typed arguments)"
 """Follows the task's name in the message of a call with `typed_arguments`. A worker of release 0.6.0 would
 pass text for them. It knows no task of this name, so it leaves the call to a newer worker."""
 
+_EXTENDED_SUFFIX: Final = " (extended)"
+"""Comes before that suffix if the call `is_extended`, and does the same to a worker of release 0.7.0."""
+
+_OPTIONAL_FIELDS: Final = (
+    "dedup_id",
+    "options",
+    "typed_arguments",
+    "hinted_arguments",
+    "annotated_by",
+    "shapes",
+)
+
 
 class MalformedTask(ValueError):
     """No version of the application can run this message."""
@@ -46,6 +58,13 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     """Those that it should convert, but that can do without: named tuples, and enums of text or numbers."""
     annotated_by: str | None = None
     """In a call of an `on_failure`, the task that has failed. Its annotations apply too."""
+    shapes: list[dict[str, Any]] | None = None
+    """The sender's annotation of each typed argument, and then of each hinted one."""
+
+    @property
+    def is_extended(self) -> bool:
+        """Whether an argument has the extended format of `raftq.jobs.values`."""
+        return any(shape.get("is_extended") for shape in self.shapes or ())
 
     def shared_id(self, offset: int) -> str | None:
         """Where the duplicates of the message at this offset find its result."""
@@ -59,11 +78,11 @@ _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 def encode(call: Call) -> bytes:
     """Unlike msgspec, `json` keeps NaN, lone surrogates and integers of any size."""
     fields = msgspec.structs.asdict(call)
-    for name in ("dedup_id", "options", "typed_arguments", "hinted_arguments", "annotated_by"):
+    for name in _OPTIONAL_FIELDS:
         if fields[name] is None:
             del fields[name]
     if call.typed_arguments:
-        fields["task"] += _TYPED_SUFFIX
+        fields["task"] += _suffix(call)
     return _ENCODER.encode(fields).encode()
 
 
@@ -71,8 +90,12 @@ def decode(body: bytes) -> Call:
     """The call in a message, with its arguments as plain JSON. Raises: MalformedTask."""
     call = _parse(body)
     if call.typed_arguments:
-        return msgspec.structs.replace(call, task=call.task.removesuffix(_TYPED_SUFFIX))
+        return msgspec.structs.replace(call, task=call.task.removesuffix(_suffix(call)))
     return call
+
+
+def _suffix(call: Call) -> str:
+    return _EXTENDED_SUFFIX + _TYPED_SUFFIX if call.is_extended else _TYPED_SUFFIX
 
 
 def _parse(body: bytes) -> Call:

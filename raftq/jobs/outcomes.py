@@ -27,8 +27,7 @@ from raftq.client.results import MessageStatus
 from raftq.endings import CANCELLED
 from raftq.errors import JobFailed, JobNotFound, RaftqError
 from raftq.jobs.values.hints import ANY, Hint
-from raftq.jobs.values.reading import read
-from raftq.jobs.values.results import may_name_class, write_result
+from raftq.jobs.values.results import may_name_class, read_result, write_result
 from raftq.worker.logs import describe, escape, log
 
 _UNSTORABLE: Final = "unstorable_result"
@@ -55,10 +54,15 @@ class Outcome(msgspec.Struct, kw_only=True):
     """As in `JobFailed`. It is empty if the record has the return value."""
     error: str = ""
     traceback: str = ""
+    shape: dict[str, Any] | None = None
+    """That of the annotation by which a typed value was written."""
 
     def encode(self) -> bytes:
         """Unlike msgspec, `json` keeps NaN and huge integers."""
-        return _ENCODER.encode(msgspec.structs.asdict(self)).encode()
+        fields = msgspec.structs.asdict(self)
+        if self.shape is None:
+            del fields["shape"]
+        return _ENCODER.encode(fields).encode()
 
     def encode_with(self, value: object, returns: Hint) -> bytes:
         """The record of a task that has returned `value`. One that cannot be stored becomes an error."""
@@ -66,7 +70,7 @@ class Outcome(msgspec.Struct, kw_only=True):
             with suppress(Exception):  # A plain result is not searched for typed values.
                 return msgspec.structs.replace(self, value=value).encode()
         try:
-            data, is_typed, misfit = write_result(value, returns)
+            data, shape, misfit = write_result(value, returns)
             if misfit is not None:
                 log.warning(
                     "the result of the job %s of %s is stored as plain JSON; correct the task's "
@@ -75,14 +79,17 @@ class Outcome(msgspec.Struct, kw_only=True):
                     escape(self.task),
                     escape(describe(misfit)),
                 )
-            return msgspec.structs.replace(self, value=data, is_typed=is_typed).encode()
+            is_typed = shape is not None
+            return msgspec.structs.replace(
+                self, value=data, is_typed=is_typed, shape=shape
+            ).encode()
         except Exception as error:
             return self._without_value(error).encode()
 
     def read_value(self, returns: Hint) -> Any:
         """Raises: JobFailed if another version of the task has returned it."""
         try:
-            return read(self.value, returns) if self.is_typed else self.value
+            return read_result(self.value, self.shape, returns) if self.is_typed else self.value
         except Exception as error:
             what = "has succeeded, but its return value does not fit this version of the task"
             raise _job_failed(self.id, what, _UNREADABLE, describe(error), "") from error

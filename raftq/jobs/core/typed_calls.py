@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from raftq.calls.format import Call
@@ -17,14 +18,24 @@ from raftq.jobs.core.binding import argument_hints
 from raftq.jobs.values.comparing import check_no_field_dropped, check_same, check_without_annotation
 from raftq.jobs.values.hints import Hint
 from raftq.jobs.values.kinds import HINTED, PLAIN, TYPED, kind_of
-from raftq.jobs.values.reading import read_one_of
-from raftq.jobs.values.writing import write
+from raftq.jobs.values.reading import read
+from raftq.jobs.values.refusals import Misfit, advice_for
+from raftq.jobs.values.sent_shapes import inferred_shape, shape_to_send
+from raftq.jobs.values.shapes import Shape, telling_hints
+from raftq.jobs.values.translating import is_unchanged, read_changed
+from raftq.jobs.values.writing import write, write_all_fields
 
 _Functions = Sequence[Callable[..., Any]]
 """Those whose annotations apply to a call."""
 
 _Place = int | str
 """The position or the keyword of an argument."""
+
+_ShapeJson = dict[str, Any]
+
+
+class InvalidValue(InvalidCall):
+    """A class refuses a value although it has the sender's shape, so a newer worker would not help."""
 
 
 def write_arguments(call: Call, functions: _Functions) -> Call:
@@ -36,23 +47,26 @@ def write_arguments(call: Call, functions: _Functions) -> Call:
     if _is_plain(call):
         return call
     values = _by_place(call)
-    typed = []
-    hinted = []
+    typed: dict[_Place, _ShapeJson] = {}
+    hinted: dict[_Place, _ShapeJson] = {}
     for place, value in values.items():
         try:
             kind = kind_of(value)
             hints = _hints(functions, call, place)
             if kind == TYPED:
-                values[place] = _write_checked(value, hints)
-                typed.append(place)
-            elif kind == HINTED and (not hints or _comes_back(value, hints)):
-                hinted.append(place)
+                values[place], typed[place] = _write_typed(value, hints)
+            elif kind == HINTED and (shape := _hinted_shape(value, hints)):
+                hinted[place] = shape
         except Exception as error:
             raise InvalidCall(
-                f"{_named(call, place)} cannot be sent: {_problem(error)}. Annotate the parameter "
-                "with the value's own type, or pass plain JSON, such as an object's id"
+                f"{_named(call, place)} cannot be sent: {_problem(error)}. {advice_for(error)}"
             ) from None
-    marked = replace(call, typed_arguments=typed or None, hinted_arguments=hinted or None)
+    marked = replace(
+        call,
+        typed_arguments=list(typed) or None,
+        hinted_arguments=list(hinted) or None,
+        shapes=[*typed.values(), *hinted.values()] or None,
+    )
     return _with_values(marked, values)
 
 
@@ -60,14 +74,21 @@ def read_arguments(call: Call, functions: _Functions) -> Call:
     """The call with the values that its sender passed.
 
     Raises:
+        InvalidValue: A value has become invalid.
         InvalidCall: The call was meant for another version of the task.
     """
     typed = call.typed_arguments or []
     values = _by_place(call)
-    for place in [*typed, *(call.hinted_arguments or [])]:
+    places = [*typed, *(call.hinted_arguments or [])]
+    shapes = dict(zip(places, call.shapes or [], strict=False))
+    for place in places:
         try:
             hints = _hints(functions, call, place)
-            values[place] = _read_checked(values[place], hints, is_typed=place in typed)
+            values[place] = _read_checked(
+                values[place], shapes.get(place), hints, is_typed=place in typed
+            )
+        except InvalidValue as error:
+            raise InvalidValue(f"{_named(call, place)} is no longer valid: {error}") from None
         except Exception as error:
             raise InvalidCall(f"{_named(call, place)} does not fit: {_problem(error)}") from None
     return _with_values(call, values)
@@ -80,29 +101,63 @@ def _is_plain(call: Call) -> bool:
         return False
 
 
-def _write_checked(value: Any, hints: Sequence[Hint]) -> Any:
-    data = write(value)
-    if not hints:
-        check_without_annotation(value)
-    else:
-        check_same(value, _read_checked(_through_json(data), hints, is_typed=False))
-    return data
-
-
-def _comes_back(value: Any, hints: Sequence[Hint]) -> bool:
+def _write_typed(value: Any, hints: Sequence[Hint]) -> tuple[Any, _ShapeJson]:
+    """The JSON of a value and its shape, in the basic format if that brings it back."""
     with suppress(Exception):
-        received = _read_checked(_through_json(value), hints, is_typed=True)
+        return _write_checked(value, hints, is_extended=False)
+    return _write_checked(value, hints, is_extended=True)
+
+
+def _write_checked(
+    value: Any, hints: Sequence[Hint], *, is_extended: bool
+) -> tuple[Any, _ShapeJson]:
+    data = write(value, is_extended=is_extended)
+    if not hints:
+        check_without_annotation(value, is_extended=is_extended)
+        return data, inferred_shape(data, value, is_extended=is_extended)
+    received = read(_through_json(data), *hints, is_extended=is_extended)
+    try:
         check_same(value, received)
-        return True
-    return False
+    except Misfit:
+        check_no_field_dropped(data, write_all_fields(received))  # It names the cause better.
+        raise
+    return data, shape_to_send(data, hints, is_extended=is_extended)
 
 
-def _read_checked(data: Any, hints: Sequence[Hint], *, is_typed: bool) -> Any:
-    value = read_one_of(data, hints)
+def _hinted_shape(value: Any, hints: Sequence[Hint]) -> _ShapeJson | None:
+    """The shape of a value that JSON holds without its class. None if the annotation does not bring it back."""
+    if not hints:
+        return inferred_shape(value, value, is_extended=False)
+    with suppress(Exception):
+        received = read(_through_json(value), *hints)
+        if kind_of(received) != PLAIN:
+            check_same(value, received)
+            return shape_to_send(value, hints, is_extended=False)
+    return None
+
+
+def _read_checked(
+    data: Any, shape: _ShapeJson | None, hints: Sequence[Hint], *, is_typed: bool
+) -> Any:
+    """Read one argument. That of release 0.7.0 has no shape."""
+    sent = None if shape is None else msgspec.convert(shape, Shape)
+    if sent is None:
+        value = read(data, *hints)
+        check_no_field_dropped(data, write(value))
+    elif is_unchanged(sent, hints):
+        value = _read_unchanged(data, sent, hints)
+    else:
+        value = read_changed(data, sent, hints)
     if is_typed and kind_of(value) == PLAIN:
         raise TypeError("it is a typed value, and the parameter's annotation names no such type")
-    check_no_field_dropped(data, write(value))
     return value
+
+
+def _read_unchanged(data: Any, sent: Shape, hints: Sequence[Hint]) -> Any:
+    try:
+        return read(data, *telling_hints(hints), is_extended=sent.is_extended)
+    except Exception as error:
+        raise InvalidValue(_problem(error)) from None
 
 
 def _through_json(data: Any) -> Any:

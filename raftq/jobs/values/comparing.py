@@ -3,66 +3,136 @@
 `==` alone would miss a lost time zone or a field that is not compared, and would refuse NaN.
 """
 
-from datetime import datetime, time
+from contextlib import suppress
+from datetime import datetime, time, timedelta
+from decimal import Decimal
 from enum import Enum
-from typing import Any
+from types import GenericAlias
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raftq.jobs.values import refusals
 from raftq.jobs.values.hints import Hint
-from raftq.jobs.values.kinds import JSON_SCALARS, WRITTEN_AS_TEXT, fields_of, is_model, is_record
+from raftq.jobs.values.identical import are_identical
+from raftq.jobs.values.kinds import (
+    JSON_SCALARS,
+    PLAIN,
+    WRITTEN_AS_TEXT,
+    fields_of,
+    is_model,
+    is_record,
+    kind_of,
+)
+from raftq.jobs.values.model_classes import serialized_fields, withheld_fields
 from raftq.jobs.values.models import UNSET_KEY
 from raftq.jobs.values.reading import read
+from raftq.jobs.values.refusals import Misfit, is_secret
 from raftq.jobs.values.writing import key_text, write
 
+_ROUNDED: Final = (datetime, time, timedelta, Decimal, float)
 
-def check_same(sent: Any, received: Any, *, is_exact: bool = True, path: str = "") -> None:
-    """Raises: ValueError, which names the part that differs.
 
-    Without `is_exact`, a value may stay in its JSON form, and a time zone may become an offset.
+class _Part(NamedTuple):
+    """A part of a value, and how it is compared."""
+
+    is_exact: bool
+    path: str = ""
+    is_serialized: bool = False
+    """The application's own serializer writes it."""
+    is_withheld: bool = False
+    """It is in an excluded or private field."""
+
+    def field(self, cls: Any, name: str) -> "_Part":
+        is_serialized, is_withheld = self.is_serialized, self.is_withheld
+        if is_model(cls):
+            is_serialized |= name in serialized_fields(cls)
+            is_withheld |= name in withheld_fields(cls)
+        return _Part(self.is_exact, f"{self.path}.{name}", is_serialized, is_withheld)
+
+    def misfit(self, problem: str, advice: str) -> Misfit:
+        subject = f"its field {self.path[1:]}" if self.path else "it"
+        return Misfit(f"{subject} {problem}", refusals.LOAD_IN_TASK if self.is_withheld else advice)
+
+
+def check_same(sent: Any, received: Any, *, is_exact: bool = True) -> None:
+    """Compare a value with what has come back. Raises: Misfit, which names the part that differs.
+
+    Without `is_exact`, a value may stay in its JSON form, a time zone may become an offset, and a
+    model's serializer may round a field.
     """
-    subject = f"its field {path[1:]}" if path else "it"
-    if path and type(sent) in JSON_SCALARS and sent == received:
+    with suppress(RecursionError, ArithmeticError):
+        if are_identical([sent], [received]):
+            return
+    _compare(sent, received, _Part(is_exact))
+
+
+def _compare(sent: Any, received: Any, part: _Part) -> None:
+    is_exact = part.is_exact
+    if part.path and type(sent) in JSON_SCALARS and sent == received:
         return  # Such as the default in `rate: float = 1`, which a model converts when it is read.
-    if not _has_same_type(sent, received, is_in_record=is_exact and bool(path)):
+    if not _has_same_type(sent, received, is_in_record=is_exact and bool(part.path)):
         if is_exact or not _is_readable_form(sent, received):
-            raise ValueError(
-                f"{subject} would come back as {type(received).__name__}, not {type(sent).__name__}"
-            )
+            problem = f"would come back as {type(received).__name__}, not {type(sent).__name__}"
+            raise part.misfit(problem, _advice_on_type(sent, received))
         if is_model(type(sent)):  # Its JSON may have asterisks for a secret.
-            received = read(received, Hint(type(sent)))
+            received = _model_read_back(sent)
         elif not is_record(type(sent)):
             return
     if is_record(type(sent)):
         state = received if isinstance(received, dict) else _state(received)
         for name, item in _state(sent).items():
-            check_same(
-                item, state.get(name, msgspec.UNSET), is_exact=is_exact, path=f"{path}.{name}"
-            )
+            _compare(item, state.get(name, msgspec.UNSET), part.field(type(sent), name))
     elif isinstance(sent, dict | list | tuple) and len(sent) == len(received):
         for item, other in zip(_parts(sent), _parts(received), strict=True):
-            check_same(item, other, is_exact=is_exact, path=path)
+            _compare(item, other, part)
     elif is_exact and isinstance(sent, datetime | time) and _zone(sent) != _zone(received):
-        raise ValueError(f"{subject} would lose its time zone or its fold, so convert it to UTC")
+        raise part.misfit("would lose its time zone or its fold", refusals.USE_UTC)
     elif not _is_equal(sent, received):
-        raise ValueError(f"{subject} would not come back equal")
+        may_be_rounded = part.is_serialized and not part.is_withheld and isinstance(sent, _ROUNDED)
+        if is_exact or not may_be_rounded:
+            advice = refusals.LOAD_IN_TASK if is_secret(type(sent)) else refusals.KEEP_UNCHANGED
+            raise part.misfit("would not come back equal", advice)
 
 
-def check_without_annotation(value: Any) -> None:
+def _advice_on_type(sent: Any, received: Any) -> str:
+    if is_secret(type(sent)):
+        return refusals.LOAD_IN_TASK
+    return refusals.ANNOTATE if kind_of(received) == PLAIN else refusals.TELL_APART
+
+
+def _model_read_back(model: Any) -> Any:
+    """What the model's own class makes of its JSON, in the format that suits it."""
+    hint = Hint(type(model))
+    with suppress(Exception):
+        received = read(write(model, is_exact=False), hint)
+        check_same(model, received, is_exact=False)
+        return received
+    return read(write(model, is_exact=False, is_extended=True), hint)
+
+
+def check_without_annotation(value: Any, *, is_extended: bool) -> None:
     """Raises: Exception unless each part would come back under the annotation of its own class."""
+    for cls, parts in _parts_by_class(value, {}).items():
+        data = write(parts, is_extended=is_extended)
+        check_same(parts, read(data, Hint(GenericAlias(list, cls)), is_extended=is_extended))
+
+
+def _parts_by_class(value: Any, found: dict[type, list[Any]]) -> dict[type, list[Any]]:
     if isinstance(value, dict | list | tuple | set | frozenset):
         for part in _parts(value):
-            check_without_annotation(part)
-    else:
-        check_same(value, read(write(value), Hint(_standard_type(value))))
+            _parts_by_class(part, found)
+    elif type(value) not in JSON_SCALARS:
+        found.setdefault(_standard_type(value), []).append(value)
+    return found
 
 
 def check_no_field_dropped(sent: Any, kept: Any) -> None:
     """Compare two JSON forms. Raises: ValueError if the sender's class has a field that ours lacks."""
     if isinstance(sent, dict) and isinstance(kept, dict):
-        for name in sorted(sent.keys() - {UNSET_KEY}):
+        for name in sorted(key for key in sent if isinstance(key, str) and key != UNSET_KEY):
             if name not in kept:
-                raise ValueError(f"it has the unknown field {name!r}")
+                raise Misfit(f"it has the unknown field {name!r}")
             check_no_field_dropped(sent[name], kept[name])
     elif isinstance(sent, list) and isinstance(kept, list):
         for item, other in zip(sent, kept, strict=False):
@@ -103,7 +173,14 @@ def _is_readable_form(sent: Any, received: Any) -> bool:
         return received in (write(sent), key_text(write(sent)))
     if is_record(type(received)):
         return False
-    return bool(write(sent, is_exact=False) == write(received, is_exact=False))
+    for is_extended in (False, True):
+        with suppress(Misfit):
+            sent_data, received_data = write(
+                [sent, received], is_exact=False, is_extended=is_extended
+            )
+            if sent_data == received_data:
+                return True
+    return False
 
 
 def _state(record: Any) -> dict[str, Any]:

@@ -15,6 +15,8 @@ from functools import cached_property, lru_cache
 from types import UnionType
 from typing import Any, Final, ForwardRef, TypeVar, Union, get_args, get_origin
 
+from raftq.jobs.values.refusals import SEND_PLAIN, Misfit
+
 _QUALIFIERS: Final = (typing.Annotated, typing.Final, typing.Required, typing.NotRequired)
 
 
@@ -69,9 +71,10 @@ class Hint:
             try:
                 inner = self._with(_evaluate(annotation, self.owner))
             except Exception as error:
-                raise TypeError(
+                raise Misfit(
                     f"the annotation {annotation!r} cannot be evaluated ({error}); "
-                    "import or define its names at the top of its module"
+                    "import or define its names at the top of its module",
+                    SEND_PLAIN,
                 ) from error
         elif isinstance(annotation, ForwardRef):
             # A TypedDict copies the fields of its bases, which may be in other modules.

@@ -70,6 +70,13 @@ def serialized_fields(cls: Any) -> frozenset[str]:
     )
 
 
+@cached_by_class
+def withheld_fields(cls: Any) -> frozenset[str]:
+    """The excluded and the private fields."""
+    excluded = [name for name, field in declared_fields(cls).items() if field.exclude]
+    return frozenset([*excluded, *cls.__private_attributes__])
+
+
 def _has_serializer(annotations: list[Any]) -> bool:
     return any(
         type(each).__name__ in {"PlainSerializer", "WrapSerializer", "Json"}

@@ -1,28 +1,36 @@
-"""Reads plain JSON as the type that an annotation names. Its errors quote no values, which may be secret."""
+"""Reads plain JSON as the type that an annotation names. Its errors quote no values, which may be secret.
+
+Each annotation is compiled into a function once, when the first value reaches it.
+"""
 
 import dataclasses
 import json
 from collections import abc
 from contextlib import suppress
-from datetime import date, datetime, time
 from enum import Enum
+from functools import cached_property, lru_cache, partial
 from types import NoneType, UnionType
-from typing import Any, Final, Literal, Union, get_args
-from zoneinfo import ZoneInfo
+from typing import Any, Final, Literal, get_args
 
 import msgspec
 
+from raftq.jobs.values.directions import ByName, Chosen, ParsedKey
 from raftq.jobs.values.hints import ANY, Hint
 from raftq.jobs.values.kinds import (
     JSON_SCALARS,
     PLAIN,
     WRITTEN_AS_TEXT,
     is_model,
+    is_path_or_url,
     is_record,
+    is_typed_dict,
     kind_of,
+    time_class_behind,
 )
 from raftq.jobs.values.models import read_model
-from raftq.jobs.values.writing import write
+from raftq.jobs.values.refusals import Misfit
+from raftq.jobs.values.texts import parser_of
+from raftq.jobs.values.writing import FormChecker, write
 
 _COLLECTIONS: Final[dict[Any, type]] = {
     list: list,
@@ -37,152 +45,316 @@ _COLLECTIONS: Final[dict[Any, type]] = {
 }
 
 
-def read(data: Any, hint: Hint) -> Any:
+def read(data: Any, *hints: Hint, is_extended: bool = False) -> Any:
     """The value that `data` stands for. Under an annotation that names no known type, that is `data`.
+
+    Several annotations count as a union.
 
     Raises:
         Exception: It does not fit. The application's constructors and validators can raise anything.
     """
-    try:
-        hint = hint.resolved()
-    except TypeError:
-        if data is None:  # An optional field may name a package that is not installed.
+    return _one_of(_readers(hints), data, _Pass(is_extended=is_extended))
+
+
+def read_translated(data: Any, *hints: Hint, is_extended: bool) -> Any:
+    """As `read`, for JSON that may hold directions."""
+    return _one_of(_readers(hints), data, _Pass(is_extended=is_extended, has_directions=True))
+
+
+@dataclasses.dataclass(kw_only=True)
+class _Pass:
+    """The reading of one value."""
+
+    is_extended: bool
+    has_directions: bool = False
+    tried: dict[tuple[int, "_Reader"], tuple[Any, Any, Exception | None]] = dataclasses.field(
+        default_factory=dict
+    )
+    """What a member of a union has made of a part of the JSON: that part, and a value or an error.
+    Without it, each level of a recursive union would double the time."""
+
+    def is_form_of(self, value: Any, data: Any) -> bool:
+        return any(checker.is_written_as(value, data) for checker in self._checkers)
+
+    @cached_property
+    def _checkers(self) -> list[FormChecker]:
+        return [FormChecker(is_exact=each, is_extended=self.is_extended) for each in (True, False)]
+
+
+_Function = abc.Callable[[Any, _Pass], Any]
+
+
+class _Reader:
+    """Reads values of one annotation."""
+
+    def __init__(self, hint: Hint) -> None:
+        self._hint = hint
+        self.read: _Function = self._compile_and_read
+        self.unchanged: frozenset[type] = frozenset()
+        """The classes of JSON that `read` returns as it is, so that a loop can save the call."""
+
+    def _compile_and_read(self, data: Any, state: _Pass) -> Any:
+        try:
+            hint = self._hint.resolved()
+        except TypeError:
+            if data is None:  # An optional field may name a package that is not installed.
+                return None
+            raise
+        self.read = _compile(hint)
+        if hint.is_union:
+            self.unchanged = frozenset({NoneType})
+        elif isinstance(hint.origin, type) and hint.origin in JSON_SCALARS:
+            self.unchanged = frozenset({hint.origin})
+        return self.read(data, state)
+
+
+_reader: Final = lru_cache(4096)(_Reader)
+
+
+def _readers(hints: abc.Iterable[Hint]) -> list[_Reader]:
+    return list(map(_reader, hints))
+
+
+def _compile(hint: Hint) -> _Function:
+    cls = hint.origin
+    if hint.is_union:
+        members = _readers(each for each in hint.arguments() if each.annotation is not NoneType)
+        return lambda data, state: None if data is None else _one_of(members, data, state)
+    if cls is Literal:
+        return partial(_literal, get_args(hint.annotation))
+    if not isinstance(cls, type):
+        return _as_it_is
+    if issubclass(cls, Enum):
+        return partial(_member, cls)
+    if cls in JSON_SCALARS:
+        return _expecting(str if cls is str else int | float, cls, _as_it_is)
+    if issubclass(cls, WRITTEN_AS_TEXT):
+        return _text(cls)
+    if is_path_or_url(cls) or time_class_behind(cls):
+        return partial(_extended_text, _text(cls))
+    return _compile_composite(hint)
+
+
+def _compile_composite(hint: Hint) -> _Function:
+    cls = hint.origin
+    if is_model(cls):
+        return partial(_model, cls)
+    if is_record(cls):
+        return _expecting(dict, cls, _record(hint))
+    if issubclass(cls, abc.Mapping):
+        return _expecting(dict, cls, _typed_dict(hint) if is_typed_dict(cls) else _mapping(hint))
+    if issubclass(cls, tuple):
+        is_named = hasattr(cls, "_fields")
+        return _expecting(list | ByName, cls, _named_tuple(hint) if is_named else _tuple(hint))
+    if cls in _COLLECTIONS:
+        [item_hint] = hint.arguments() or [ANY]
+        return _expecting(list, cls, _collection(_COLLECTIONS[cls], item_hint))
+    return _as_it_is
+
+
+def _as_it_is(data: Any, _state: _Pass) -> Any:
+    return data
+
+
+def _expecting(form: type | UnionType, cls: type, function: _Function) -> _Function:
+    def read_checked(data: Any, state: _Pass) -> Any:
+        if isinstance(data, form):
+            return function(data, state)
+        if data is None:
             return None
-        raise
-    origin = hint.origin
-    if origin in (Union, UnionType):
-        members = [each for each in hint.arguments() if each.annotation is not NoneType]
-        return None if data is None else read_one_of(data, members)
-    if origin is Literal:
-        return _choice(data, get_args(hint.annotation), "the Literal")
-    if not isinstance(origin, type):
-        return data
-    if issubclass(origin, Enum):
-        return _member(data, origin)
-    return None if data is None else _instance(data, hint)
+        raise _other_form(data, cls)
+
+    return read_checked
 
 
-def read_one_of(data: Any, hints: abc.Sequence[Hint]) -> Any:
+def _other_form(data: Any, cls: type) -> Misfit:
+    return Misfit(f"expected {cls.__name__}, but the JSON has {type(data).__name__}")
+
+
+def _one_of(members: list[_Reader], data: Any, state: _Pass) -> Any:
     """Read a union. A member that keeps all of `data` wins, and among those one that converts it."""
+    if type(data) is Chosen:
+        return _chosen(data, state)
+    if len(members) == 1:
+        return members[0].read(data, state)
     values = []
     errors = []
-    for hint in hints:
-        try:
-            values.append(read(data, hint))
-        except Exception as error:
+    for member in members:
+        key = id(data), member
+        if key not in state.tried:
+            try:
+                state.tried[key] = data, member.read(data, state), None
+            except Exception as failure:
+                state.tried[key] = data, None, failure.with_traceback(None)
+        # Equal scalars can be one object, and their values must not be.
+        _, value, error = (
+            state.tried[key] if isinstance(data, dict | list) else state.tried.pop(key)
+        )
+        if error is None:
+            values.append(value)
+        else:
             errors.append(error)
     if not values:
         raise errors[0]
     if len(values) == 1:
         return values[0]
-    return max(values, key=lambda value: (_is_form_of(value, data), kind_of(value) != PLAIN))
+    return max(values, key=lambda value: (state.is_form_of(value, data), kind_of(value) != PLAIN))
 
 
-def _is_form_of(value: Any, data: Any) -> bool:
-    return any(write(value, is_exact=is_exact) == data for is_exact in (True, False))
+def _chosen(chosen: Chosen, state: _Pass) -> Any:
+    return _one_of(_readers(chosen.hints), chosen.data, state)
 
 
-def _instance(data: Any, hint: Hint) -> Any:
-    cls = hint.origin
-    if cls in JSON_SCALARS:
-        _expect(data, str if cls is str else int | float, cls)
-    elif issubclass(cls, WRITTEN_AS_TEXT):
-        return _from_text(data, cls)
-    elif is_record(cls):
-        return read_model(data, cls) if is_model(cls) else _record(data, hint)
-    elif issubclass(cls, abc.Mapping):
-        return _mapping(data, hint)
-    elif issubclass(cls, tuple):
-        return _tuple(data, hint)
-    elif cls in _COLLECTIONS:
-        _expect(data, list, cls)
-        [item_hint] = hint.arguments() or [ANY]
-        return _COLLECTIONS[cls](read(item, item_hint) for item in data)
+def _literal(choices: tuple[Any, ...], data: Any, state: _Pass) -> Any:
+    if type(data) is Chosen:
+        return _chosen(data, state)
+    return _choice(data, choices, "the Literal", state)
+
+
+def _member(cls: type[Enum], data: Any, state: _Pass) -> Any:
+    try:
+        return cls(data)
+    except (ValueError, TypeError):
+        pass  # Its message quotes the value, so it must not become the context of ours.
+    return _choice(data, cls, cls.__name__, state)
+
+
+def _choice(data: Any, choices: abc.Iterable[Any], name: str, state: _Pass) -> Any:
+    for choice in (*choices, None):
+        if write(choice, is_extended=state.is_extended) == data:
+            return choice
+    raise Misfit(f"{name} has no such value")
+
+
+def _text(cls: type) -> _Function:
+    parse = parser_of(cls)
+
+    def read_text(data: Any, _state: _Pass) -> Any:
+        if isinstance(data, str):
+            try:
+                return parse(data)
+            except Misfit:
+                raise
+            except ValueError:
+                raise Misfit(f"expected {cls.__name__}, but the JSON has other text") from None
+        if isinstance(data, int | float | None):  # It was a number, such as the sum of no decimals.
+            return data
+        raise _other_form(data, cls)
+
+    return read_text
+
+
+def _extended_text(read_text: _Function, data: Any, state: _Pass) -> Any:
+    if type(data) is Chosen:
+        return _chosen(data, state)
+    return read_text(data, state) if state.is_extended else data
+
+
+def _model(cls: type, data: Any, state: _Pass) -> Any:
+    if data is None:
+        return None
+    if state.has_directions and (followed := _follow_directions(data, state)) != data:
+        return read_model(followed, cls, is_json=False)
+    return read_model(data, cls)
+
+
+def _follow_directions(data: Any, state: _Pass) -> Any:
+    """The JSON of a model with values in place of directions, which pydantic does not know."""
+    if isinstance(data, Chosen):
+        return _chosen(data, state)
+    if isinstance(data, ParsedKey):
+        return _follow_directions(data.data, state)
+    if isinstance(data, list):
+        return [_follow_directions(item, state) for item in data]
+    if isinstance(data, dict):
+        return {
+            _follow_directions(key, state): _follow_directions(item, state)
+            for key, item in data.items()
+        }
     return data
 
 
-def _expect(data: Any, form: type | UnionType, cls: type) -> None:
-    if not isinstance(data, form):
-        raise TypeError(f"expected {cls.__name__}, but the JSON has {type(data).__name__}")
+def _field_readers(hint: Hint) -> dict[str, _Reader]:
+    return {name: _reader(each) for name, each in hint.fields().items()}
 
 
-def _member(data: Any, cls: type[Enum]) -> Any:
-    with suppress(ValueError, TypeError):
-        return cls(data)
-    return _choice(data, cls, cls.__name__)
+def _record(hint: Hint) -> _Function:
+    cls, readers = hint.origin, _field_readers(hint)
+    config = cls.__struct_config__ if issubclass(cls, msgspec.Struct) else None
+    late = [] if config else [field.name for field in dataclasses.fields(cls) if not field.init]
+
+    def read_record(data: dict[str, Any], state: _Pass) -> Any:
+        if config and data.get(config.tag_field, config.tag) != config.tag:
+            raise Misfit(f"expected {cls.__name__}, but the JSON has another tag")
+        values = {}
+        for name, item in data.items():
+            if (reader := readers.get(name)) is not None:
+                values[name] = item if type(item) in reader.unchanged else reader.read(item, state)
+        if not late:
+            return cls(**values)
+        late_values = {name: values.pop(name) for name in late if name in values}
+        record = cls(**values)
+        for name, value in late_values.items():
+            object.__setattr__(record, name, value)  # The class may be frozen.
+        return record
+
+    return read_record
 
 
-def _choice(data: Any, choices: abc.Iterable[Any], name: str) -> Any:
-    for choice in (*choices, None):
-        if write(choice) == data:
-            return choice
-    raise ValueError(f"{name} has no such value")
+def _typed_dict(hint: Hint) -> _Function:
+    readers, other = _field_readers(hint), _reader(ANY)
+    return lambda data, state: {
+        name: readers.get(name, other).read(item, state) for name, item in data.items()
+    }
 
 
-def _from_text(data: Any, cls: type) -> Any:
-    if isinstance(data, int | float):  # It was a number, such as the sum of no decimals.
-        return data
-    _expect(data, str, cls)
+def _mapping(hint: Hint) -> _Function:
+    keys, items = _readers([*hint.arguments(), ANY, ANY][:2])
+    return lambda data, state: {
+        _key(keys, key, state): items.read(item, state) for key, item in data.items()
+    }
+
+
+def _key(reader: _Reader, key: str | ParsedKey, state: _Pass) -> Any:
+    if isinstance(key, ParsedKey):
+        return reader.read(key.data, state)
     try:
-        if issubclass(cls, datetime):
-            return _datetime(data, cls)
-        return (
-            cls.fromisoformat(data) if issubclass(cls, date | time) else msgspec.convert(data, cls)
-        )
-    except ValueError:
-        raise ValueError(f"expected {cls.__name__}, but the JSON has other text") from None
-
-
-def _datetime(text: str, cls: type[datetime]) -> datetime:
-    stamp, _, zone_name = text.removesuffix("]").partition("[")
-    moment = cls.fromisoformat(stamp)
-    return moment.astimezone(ZoneInfo(zone_name)) if zone_name else moment
-
-
-def _record(data: Any, hint: Hint) -> Any:
-    cls, hints = hint.origin, hint.fields()
-    _expect(data, dict, cls)
-    values = {name: read(item, hints[name]) for name, item in data.items() if name in hints}
-    if issubclass(cls, msgspec.Struct):
-        config = cls.__struct_config__
-        if data.get(config.tag_field, config.tag) != config.tag:
-            raise ValueError(f"expected {cls.__name__}, but the JSON has another tag")
-        return cls(**values)
-    late = {field.name for field in dataclasses.fields(cls) if not field.init}
-    record = cls(**{name: value for name, value in values.items() if name not in late})
-    for name in late & values.keys():
-        object.__setattr__(record, name, values[name])  # The class may be frozen.
-    return record
-
-
-def _mapping(data: Any, hint: Hint) -> dict[Any, Any]:
-    _expect(data, dict, hint.origin)
-    if hasattr(hint.origin, "__total__"):  # A TypedDict, also that of typing_extensions.
-        hints = hint.fields()
-        return {name: read(item, hints.get(name, ANY)) for name, item in data.items()}
-    key_hint, item_hint, *_ = [*hint.arguments(), ANY, ANY]
-    return {_key(key, key_hint): read(item, item_hint) for key, item in data.items()}
-
-
-def _key(text: str, hint: Hint) -> Any:
-    try:
-        return read(text, hint)
+        return reader.read(key, state)
     except (TypeError, ValueError):
         with suppress(json.JSONDecodeError):
-            return read(json.loads(text), hint)
+            return reader.read(json.loads(key), state)
         raise
 
 
-def _tuple(data: Any, hint: Hint) -> Any:
-    cls, hints = hint.origin, hint.arguments()
-    _expect(data, list, cls)
-    is_named = hasattr(cls, "_fields")
-    if is_named:
-        fields = hint.fields()
-        hints = [fields.get(name, ANY) for name in cls._fields[: len(data)]]
-    elif not hints or hints[-1].annotation is Ellipsis:
-        hints = (hints[:1] or [ANY]) * len(data)
-    if len(hints) != len(data):
-        raise ValueError(f"expected {len(hints)} items in {cls.__name__}, not {len(data)}")
-    items = map(read, data, hints)
-    return cls(*items) if is_named else tuple(items)
+def _collection(cls: type, item_hint: Hint) -> _Function:
+    reader = _reader(item_hint)
+    return lambda data, state: cls(
+        [item if type(item) in reader.unchanged else reader.read(item, state) for item in data]
+    )
+
+
+def _tuple(hint: Hint) -> _Function:
+    hints = hint.arguments()
+    if not hints or hints[-1].annotation is Ellipsis:
+        return _collection(tuple, [*hints, ANY][0])
+    cls, readers = hint.origin, _readers(hints)
+    return lambda data, state: tuple(_by_position(cls, readers, data, state))
+
+
+def _named_tuple(hint: Hint) -> _Function:
+    cls, hints = hint.origin, hint.fields()
+    readers = {name: _reader(hints.get(name, ANY)) for name in cls._fields}
+    in_order = list(readers.values())
+
+    def read_named_tuple(data: list[Any] | ByName, state: _Pass) -> Any:
+        if isinstance(data, ByName):
+            return cls(**{name: readers[name].read(item, state) for name, item in data.items()})
+        return cls(*_by_position(cls, in_order[: len(data)], data, state))
+
+    return read_named_tuple
+
+
+def _by_position(cls: type, readers: list[_Reader], data: list[Any], state: _Pass) -> list[Any]:
+    if len(readers) != len(data):
+        raise Misfit(f"expected {len(readers)} items in {cls.__name__}, not {len(data)}")
+    return [reader.read(item, state) for reader, item in zip(readers, data, strict=True)]

@@ -1,15 +1,22 @@
-"""Writes the return value of a task. The work is done by then, so it refuses less than `enqueue` does."""
+"""Writes and reads the return value of a task. The work is done by then, so it refuses less than `enqueue`."""
 
 import re
 from contextlib import suppress
 from functools import lru_cache
+from itertools import product
 from types import NoneType
 from typing import Any, Final, NamedTuple
+
+import msgspec
 
 from raftq.jobs.values.comparing import check_same
 from raftq.jobs.values.hints import Hint
 from raftq.jobs.values.kinds import PLAIN, TYPED, kind_of
 from raftq.jobs.values.reading import read
+from raftq.jobs.values.refusals import Misfit
+from raftq.jobs.values.sent_shapes import shape_to_send
+from raftq.jobs.values.shapes import Shape
+from raftq.jobs.values.translating import is_unchanged, read_changed
 from raftq.jobs.values.writing import write
 
 _PLAIN_KEYS: Final = (str, int, float, NoneType)
@@ -21,10 +28,11 @@ _PLAIN_WORDS: Final = frozenset({
 
 
 class WrittenResult(NamedTuple):
-    """The JSON form of a return value, and whether its reader converts it."""
+    """The JSON form of a return value."""
 
     data: Any
-    is_typed: bool
+    shape: dict[str, Any] | None = None
+    """None if its reader does not convert it."""
     misfit: Exception | None = None
     """Why the annotation could not bring the value back, so that it stays in its JSON form."""
 
@@ -36,24 +44,41 @@ def may_name_class(hint: Hint) -> bool:
 
 
 def write_result(value: Any, hint: Hint) -> WrittenResult:
-    """Raises: Exception if JSON would lose a part of the value."""
+    """Write a result in the best form that it comes back from. Raises: Exception if each loses a part."""
     kind = kind_of(value, key_types=_PLAIN_KEYS)
     if kind == PLAIN:
-        return WrittenResult(value, is_typed=False)
+        return WrittenResult(value)
     # The shorter form comes first, because a reader without the task sees it as it is.
-    for is_exact in (False, True):
+    for is_extended, is_exact in product((False, True), repeat=2):
         with suppress(Exception):
-            data = write(value, is_exact=is_exact)
-            received = read(data, hint)
+            data = write(value, is_exact=is_exact, is_extended=is_extended)
+            received = read(data, hint, is_extended=is_extended)
             check_same(value, received)
             if kind == TYPED or kind_of(received, key_types=_PLAIN_KEYS) != PLAIN:
-                return WrittenResult(data, is_typed=True)
+                return WrittenResult(data, shape_to_send(data, [hint], is_extended=is_extended))
     if kind != TYPED:
-        return WrittenResult(value, is_typed=False)
-    data = write(value, is_exact=False)
+        return WrittenResult(value)
+    misfits = []
+    for is_extended in (False, True):
+        try:
+            data = write(value, is_exact=False, is_extended=is_extended)
+            check_same(value, read(data, hint, is_extended=is_extended), is_exact=False)
+            return WrittenResult(data, shape_to_send(data, [hint], is_extended=is_extended))
+        except Exception as misfit:  # Such as a database's `Decimal` under `-> float`.
+            misfits.append(misfit)
     try:
-        check_same(value, read(data, hint), is_exact=False)
-    except Exception as misfit:  # Such as a database's `Decimal` under `-> float`.
-        check_same(value, data, is_exact=False)
-        return WrittenResult(data, is_typed=False, misfit=misfit)
-    return WrittenResult(data, is_typed=True)
+        data = write(value, is_exact=False)
+    except Misfit:
+        data = write(value, is_exact=False, is_extended=True)
+    check_same(value, data, is_exact=False)
+    return WrittenResult(data, misfit=misfits[-1])
+
+
+def read_result(data: Any, shape: dict[str, Any] | None, hint: Hint) -> Any:
+    """The value of a typed result. One of release 0.7.0 has no shape. Raises: Exception if it does not fit."""
+    if shape is None:
+        return read(data, hint)
+    sent = msgspec.convert(shape, Shape)
+    if is_unchanged(sent, [hint]):
+        return read(data, hint, is_extended=sent.is_extended)
+    return read_changed(data, sent, [hint], is_result=True)

@@ -198,7 +198,9 @@ class LocalShape:
         defaults = {}
         if self._is_extended:
             for name, default in model_classes.constant_defaults(cls).items():
-                defaults[model_classes.json_key(cls, name)] = write(default, is_exact=False)
+                defaults[model_classes.json_key(cls, name)] = write(
+                    default, is_exact=False, is_extended=True
+                )
         allows_extra = cls.model_config.get("extra") == "allow"
         return Node(
             "model", cls.__name__, fields=fields, defaults=defaults, allows_extra=allows_extra
@@ -208,9 +210,14 @@ class LocalShape:
 _UNKNOWN_HINT: Final = Hint(UNKNOWN)
 
 
+def telling_hints(hints: abc.Sequence[Hint]) -> tuple[Hint, ...]:
+    """The annotations that say something. An `on_failure` may have none of its own."""
+    return tuple(hint for hint in hints if hint != ANY) or (ANY,)
+
+
 def local_shape(hints: abc.Sequence[Hint], *, is_extended: bool) -> LocalShape:
     """The shape of a value that any of these annotations may read."""
-    telling = tuple(hint for hint in hints if hint is not ANY) or (ANY,)
+    telling = telling_hints(hints)
     known = _cached_shape(telling, is_extended=is_extended)
     # A name that was missing may have been defined since.
     return known if known.is_complete else LocalShape(telling, is_extended=is_extended)
@@ -279,7 +286,7 @@ def _written(values: dict[Any, Any]) -> dict[Any, Any]:
     written = {}
     for key, value in values.items():
         with suppress(TypeError, ValueError):
-            written[key] = json.loads(json.dumps(write(value)))
+            written[key] = json.loads(json.dumps(write(value, is_extended=True)))
     return written
 
 

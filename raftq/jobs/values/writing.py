@@ -1,41 +1,35 @@
 """Writes a value as plain JSON."""
 
 import json
-from datetime import date, datetime, time
+from collections.abc import Callable
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Any
+from functools import lru_cache, partial
+from types import NoneType
+from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgspec
 
-from raftq.jobs.values.kinds import WRITTEN_AS_TEXT, fields_of, is_model, is_record
+from raftq.jobs.values.kinds import JSON_SCALARS, field_names, is_model, is_path_or_url, is_record
 from raftq.jobs.values.models import write_model
+from raftq.jobs.values.refusals import unsupported
 
 
-def write(value: Any, *, is_exact: bool = True) -> Any:
+def write(value: Any, *, is_exact: bool = True, is_extended: bool = False) -> Any:
     """The JSON form of a value. `is_exact` adds the names of time zones, and a model's unset fields.
 
     Raises:
         TypeError: It has no such form.
     """
-    if isinstance(value, Enum):
-        return write(value.value, is_exact=is_exact)
-    if isinstance(value, str | int | float | None):
-        return value
-    if isinstance(value, WRITTEN_AS_TEXT):
-        return _text(value, is_exact=is_exact)
-    if isinstance(value, list | tuple | set | frozenset):
-        items = [write(item, is_exact=is_exact) for item in value]
-        return sorted(items, key=repr) if isinstance(value, set | frozenset) else items
-    if is_model(type(value)):
-        return write_model(value, is_exact=is_exact)
-    entries = _entries(value).items()
-    return {
-        key_text(write(key, is_exact=is_exact)): write(item, is_exact=is_exact)
-        for key, item in entries
-    }
+    return _WRITERS[is_exact, is_extended].write(value)
+
+
+def write_all_fields(value: Any) -> Any:
+    """The JSON form of a value of either format, without leaving out a default."""
+    return _FULL_WRITER.write(value)
 
 
 def key_text(data: Any) -> str:
@@ -43,20 +37,96 @@ def key_text(data: Any) -> str:
     return data if isinstance(data, str) else json.dumps(data)
 
 
-def _text(value: Any, *, is_exact: bool) -> str:
-    if is_exact and isinstance(value, datetime) and isinstance(value.tzinfo, ZoneInfo):
-        return f"{value.isoformat()}[{value.tzinfo.key}]"  # As in RFC 9557.
-    if isinstance(value, date | time):
+class Writer:
+    """Writes values in one form. It chooses a function once for each class."""
+
+    def __init__(self, *, is_exact: bool, is_extended: bool, keeps_defaults: bool = False) -> None:
+        self._omits_defaults = is_extended and not keeps_defaults
+        self._is_exact = is_exact
+        self._is_extended = is_extended
+        self._function_for: Callable[[type], Callable[[Any], Any]] = lru_cache(4096)(self._choose)
+
+    def write(self, value: Any) -> Any:
+        return self._function_for(type(value))(value)
+
+    def _choose(self, cls: type) -> Callable[[Any], Any]:
+        functions: list[tuple[Any, Callable[[Any], Any]]] = [
+            (Enum, lambda member: self.write(member.value)),
+            (str | int | float | NoneType, lambda value: value),
+            (datetime, self._datetime),
+            (date | time, lambda value: value.isoformat()),
+            (UUID | Decimal, str),
+            (timedelta | bytes, msgspec.to_builtins),
+            (list | tuple, lambda items: list(map(self.write, items))),
+            (set | frozenset, lambda items: sorted(map(self.write, items), key=repr)),
+            (dict, self._dict),
+        ]
+        for base, function in functions:
+            if issubclass(cls, base):
+                return function
+        if is_model(cls):
+            return partial(
+                write_model, is_exact=self._is_exact, omits_defaults=self._omits_defaults
+            )
+        if is_record(cls):
+            return self._struct if issubclass(cls, msgspec.Struct) else self._record
+        if is_path_or_url(cls) and self._is_extended:
+            return str
+        raise unsupported(cls)
+
+    def _datetime(self, value: datetime) -> str:
+        if self._is_exact and isinstance(value.tzinfo, ZoneInfo):
+            return f"{value.isoformat()}[{value.tzinfo.key}]"  # As in RFC 9557.
         return value.isoformat()
-    return str(value if isinstance(value, UUID | Decimal) else msgspec.to_builtins(value))
+
+    def _dict(self, entries: dict[Any, Any]) -> dict[str, Any]:
+        data = {}
+        for key, item in entries.items():
+            text = key if type(key) is str else key_text(self.write(key))
+            data[text] = item if type(item) in JSON_SCALARS else self.write(item)
+        return data
+
+    def _record(self, record: Any) -> dict[str, Any]:
+        data = {}
+        for name in field_names(type(record)):
+            item = getattr(record, name)
+            if type(item) in JSON_SCALARS:
+                data[name] = item
+            elif item is not msgspec.UNSET:
+                data[name] = self.write(item)
+        return data
+
+    def _struct(self, struct: msgspec.Struct) -> dict[str, Any]:
+        data = self._record(struct)
+        config = struct.__struct_config__
+        if config.tag_field:
+            data[config.tag_field] = config.tag
+        return data
 
 
-def _entries(value: Any) -> dict[Any, Any]:
-    if isinstance(value, dict):
-        return value
-    if not is_record(type(value)):
-        raise TypeError(f"JSON cannot hold a value of the type {type(value).__name__}")
-    entries = {name: item for name, item in fields_of(value).items() if item is not msgspec.UNSET}
-    if isinstance(value, msgspec.Struct) and (tag_field := value.__struct_config__.tag_field):
-        entries[tag_field] = value.__struct_config__.tag
-    return entries
+class FormChecker(Writer):
+    """Tells whether values would be written as given JSON. It writes no value twice, however deep it lies."""
+
+    def __init__(self, *, is_exact: bool, is_extended: bool) -> None:
+        super().__init__(is_exact=is_exact, is_extended=is_extended)
+        self._known: dict[int, tuple[Any, Any]] = {}
+        """By id, a value and its JSON. Holding the value keeps its id from being used again."""
+
+    def write(self, value: Any) -> Any:
+        known = self._known.get(id(value))
+        return super().write(value) if known is None else known[1]
+
+    def is_written_as(self, value: Any, data: Any) -> bool:
+        written = self.write(value)
+        is_equal = bool(written == data)
+        # The comparison of an outer value does not descend into a part that is the same object.
+        self._known[id(value)] = value, data if is_equal else written
+        return is_equal
+
+
+_FULL_WRITER: Final = Writer(is_exact=True, is_extended=True, keeps_defaults=True)
+_WRITERS: Final = {
+    (is_exact, is_extended): Writer(is_exact=is_exact, is_extended=is_extended)
+    for is_exact in (False, True)
+    for is_extended in (False, True)
+}

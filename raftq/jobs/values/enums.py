@@ -1,0 +1,57 @@
+"""Finds the member that a sender meant in the reader's version of an enum."""
+
+from typing import Any
+
+from raftq.jobs.values.refusals import Misfit
+from raftq.jobs.values.shapes import Node
+
+
+def translate_member(data: Any, sent: Node, own: Node) -> Any:
+    """The reader's JSON for the member that the sender has written as `data`. Raises: Misfit."""
+    if sent.kind == own.kind == "flag" and isinstance(data, int):
+        return _flags(data, sent, own)
+    if _names(data, sent):
+        return _by_name(data, sent, own)
+    # A serializer has written it, or `_missing_` has made it up.
+    if isinstance(data, str) and data in sent.members:
+        if data not in own.members:
+            raise Misfit(f"{own.name} has no member {data}")
+    elif not keeps_members(sent, own) or (_names(data, own) and not isinstance(data, str)):
+        raise Misfit(f"the members of {own.name} have changed, and the value names none of them")
+    return data
+
+
+def keeps_members(sent: Node, own: Node) -> bool:
+    """Whether each of the sender's members has the same value here."""
+    return all(member in own.members.items() for member in sent.members.items())
+
+
+def _names(data: Any, enum: Node) -> list[str]:
+    return [name for name, value in enum.members.items() if value == data]
+
+
+def _by_name(data: Any, sent: Node, own: Node) -> Any:
+    name, *aliases = _names(data, sent)
+    if name in own.members:
+        return own.members[name]
+    if isinstance(data, str) and _names(data, own):
+        return data
+    for alias in aliases:
+        # One that is an alias here too, such as DEFAULT, may have moved to another member.
+        if alias in own.members and _names(own.members[alias], own)[0] == alias:
+            return own.members[alias]
+    raise Misfit(f"{own.name} has no member {name}")
+
+
+def _flags(bits: int, sent: Node, own: Node) -> int:
+    """Single flags come first, so that a combination such as ALL gains none that the sender did not know."""
+    translated = 0
+    unnamed = bits
+    for flag in sorted(sent.members.values(), key=int.bit_count):
+        if flag & unnamed and flag & bits == flag and flag > 0:
+            translated |= _by_name(flag, sent, own)
+            unnamed &= ~flag
+    for name, flag in own.members.items():
+        if flag & unnamed and sent.members.get(name) != flag:
+            raise Misfit(f"a bit that had no name is now {own.name}.{name}")
+    return translated | unnamed

@@ -1,0 +1,136 @@
+"""Tells from a shape alone which member of a union some JSON stands for."""
+
+import json
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import datetime, time, timedelta
+from functools import reduce
+from operator import or_
+from typing import Any, Final
+
+from raftq.jobs.values.directions import ByName, Chosen
+from raftq.jobs.values.kinds import WRITTEN_AS_TEXT
+from raftq.jobs.values.models import UNSET_KEY
+from raftq.jobs.values.shapes import (
+    ARRAYS,
+    ENUMS,
+    LEAF_CLASSES,
+    OBJECTS,
+    UNREAD,
+    UNTYPED,
+    Node,
+    Ref,
+    Shape,
+)
+from raftq.jobs.values.texts import parser_of
+from raftq.jobs.values.writing import write
+
+PLAIN_LEAVES: Final = frozenset({"str", "int", "float", "bool", "Literal", UNTYPED, UNREAD})
+PLAIN_KINDS: Final = PLAIN_LEAVES | {"list", "tuple", "dict", "TypedDict", "union"}
+
+_NOT: Final = 0
+_LOOSELY: Final = 1
+"""As 0 fits `Decimal`, or an object fits a class that has more fields."""
+_EXACTLY: Final = 2
+
+
+class Matcher:
+    """Matches the parts of one value's JSON against one shape."""
+
+    def __init__(self, shape: Shape) -> None:
+        self._shape = shape
+        self._known: dict[tuple[int, Ref], tuple[Any, int]] = {}
+        """Holding the JSON keeps its id from being used again."""
+
+    def best_members(self, data: Any, ref: Ref, *, is_in_model: bool) -> list[Ref]:
+        """The members of a union that a reader would prefer, in their order.
+
+        pydantic prefers one that leaves the JSON plain, and `reading` one that converts it.
+        """
+        members = self._shape.alternatives(ref)
+        if len(members) == 1:
+            return members
+        best = self.fit(data, ref)
+        fitting = [each for each in members if self.fit(data, each) == best != _NOT]
+        prefers_plain = is_in_model and not isinstance(data, dict)
+        return [each for each in fitting if self._is_plain(each) == prefers_plain] or fitting
+
+    def parse_key(self, text: str, ref: Ref) -> Any:
+        """The JSON that the key of an object was made from."""
+        with suppress(ValueError, TypeError):
+            parsed = json.loads(text)
+            if self.fit(parsed, ref) > self.fit(text, ref):
+                return parsed
+        return text
+
+    def fit(self, data: Any, ref: Ref) -> int:
+        """How well the JSON fits a type. More is better."""
+        key = id(data), ref
+        if key not in self._known:
+            self._known[key] = data, self._fit(data, self._shape.node(ref))
+        return self._known[key][1]
+
+    def _is_plain(self, ref: Ref) -> bool:
+        return all(
+            self._shape.node(each).kind in PLAIN_KINDS for each in self._shape.reachable(ref)
+        )
+
+    def _fit(self, data: Any, node: Node) -> int:
+        if data is None or isinstance(data, Chosen) or node.kind in {UNTYPED, UNREAD}:
+            return _EXACTLY
+        if node.kind in {"union", "RootModel"}:
+            return max(self.fit(data, part) for part in node.parts)
+        if node.kind in ENUMS or node.kind == "Literal":
+            return _EXACTLY if _is_choice(data, node) else _NOT
+        if node.kind in OBJECTS or isinstance(data, ByName):
+            return self._fit_object(data, node) if isinstance(data, dict) else _NOT
+        if node.kind in ARRAYS:
+            refs = item_refs(node, len(data)) if isinstance(data, list) else None
+            if refs is None or len(refs) != len(data):
+                return _NOT
+            return _worst(map(self.fit, data, refs))
+        if isinstance(data, dict | list) and node.kind != "other":
+            return _NOT
+        return _EXACTLY if _is_leaf(data, node.kind) else _LOOSELY
+
+    def _fit_object(self, data: dict[str, Any], node: Node) -> int:
+        if node.kind == "dict":
+            key_ref, item_ref = node.parts
+            fits = [self.fit(self.parse_key(key, key_ref), key_ref) for key in data]
+            return _worst(fits + [self.fit(item, item_ref) for item in data.values()])
+        fits = [self.fit(data[name], ref) for name, ref in node.fields.items() if name in data]
+        if data.keys() - node.fields.keys() - {UNSET_KEY} and not node.allows_extra:
+            fits.append(_LOOSELY if node.kind == "TypedDict" else _NOT)
+        if node.fields.keys() - data.keys() - node.defaults.keys() and node.kind != "TypedDict":
+            fits.append(_LOOSELY)
+        return _worst(fits)
+
+
+def item_refs(node: Node, count: int) -> list[Ref]:
+    """The type of each item of an array. A tuple has its own number of them."""
+    return node.refs if node.kind in {"tuple", "NamedTuple"} else (node.parts or [UNTYPED]) * count
+
+
+def _worst(fits: Iterable[int]) -> int:
+    return min(fits, default=_EXACTLY)
+
+
+def _is_choice(data: Any, node: Node) -> bool:
+    if node.kind == "flag":
+        return isinstance(data, int) and not data & ~reduce(or_, node.members.values(), 0)
+    return data in node.choices or data in node.members.values()
+
+
+def _is_leaf(data: Any, name: str) -> bool:
+    if name in PLAIN_LEAVES or not isinstance(data, str):
+        return type(data).__name__ == name or (type(data) is int and name == "float")
+    cls = LEAF_CLASSES.get(name, object)
+    if not issubclass(cls, WRITTEN_AS_TEXT):
+        return name == "PurePath" or (name == "URL" and ":" in data)
+    try:
+        value = parser_of(cls)(data)
+    except (ValueError, KeyError):
+        return False
+    if cls in (datetime, time):  # pydantic spells these, and durations, in its own way.
+        return ":" in data
+    return cls is timedelta or write(value) == data

@@ -1,0 +1,68 @@
+"""Follows a translation through pydantic's models.
+
+The outermost model lists the unset fields of all models in it by their paths. A path changes with the
+number of an enum that is a key, or with the order of a named tuple, so the list is translated too.
+"""
+
+from typing import Any, Final, NamedTuple
+
+from raftq.jobs.values.directions import Chosen
+from raftq.jobs.values.shapes import Node
+
+MODELS: Final = frozenset({"model", "RootModel"})
+
+
+class UnsetFields:
+    """The sender's list, while it becomes the reader's."""
+
+    def __init__(self, by_path: dict[str, list[str]]) -> None:
+        self._by_path = by_path
+        self.steps = {step for path in by_path for step in path.split("/")}
+        self.moves: dict[str, str] = {}
+        """By the sender's path, the reader's last step to it, where that differs."""
+
+    def translated(self) -> dict[str, list[str]]:
+        return {self._moved(path): names for path, names in self._by_path.items()}
+
+    def _moved(self, path: str) -> str:
+        if not path:
+            return path
+        parent, _, step = path.rpartition("/")
+        return f"{self._moved(parent)}/{self.moves.get(path, step)}"
+
+
+class Position(NamedTuple):
+    """Where a part of the JSON is. `path` is the sender's, from the model that has `unset`."""
+
+    is_in_sent_model: bool = False
+    is_in_own_model: bool = False
+    unset: UnsetFields | None = None
+    path: str = ""
+
+    def inside(self, sent: Node, own: Node) -> "Position":
+        return self._replace(
+            is_in_sent_model=self.is_in_sent_model or sent.kind in MODELS,
+            is_in_own_model=self.is_in_own_model or own.kind in MODELS,
+        )
+
+    def at(self, step: object, own_step: object = None) -> "Position":
+        """The position of a field or an item. It notes `own_step` if the reader has the part elsewhere."""
+        if self.unset is None:
+            return self
+        path = f"{self.path}/{step}"
+        if own_step is not None and own_step != step:
+            self.unset.moves[path] = str(own_step)
+        return self._replace(path=path)
+
+    def at_key(self, sent_key: Any, sent: Node, own_key: Any, own: Node) -> "Position":
+        """The position of a dict's value. An enum is formatted by its name or its value, as its class likes."""
+        own_key = own_key.data if isinstance(own_key, Chosen) else own_key
+        if self.unset is not None and (step := _full_name(sent_key, sent)) in self.unset.steps:
+            return self.at(step, _full_name(own_key, own))
+        return self.at(sent_key, own_key)
+
+
+def _full_name(data: Any, enum: Node) -> str | None:
+    return next(
+        (f"{enum.name}.{name}" for name, value in enum.members.items() if value == data), None
+    )

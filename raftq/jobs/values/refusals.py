@@ -1,0 +1,49 @@
+"""The errors for a value that cannot be sent, with the advice that fits each cause."""
+
+from typing import Final
+
+ANNOTATE: Final = (
+    "Annotate the parameter or field with the value's own type, or pass plain JSON, such as an "
+    "object's id"
+)
+LOAD_IN_TASK: Final = "Secrets, and excluded or private fields, are not sent: pass an id, and load the value in the task"
+USE_UTC: Final = "Convert it to UTC"
+KEEP_UNCHANGED: Final = (
+    "A worker builds the value again from its JSON, so its serializers, validators and constructor "
+    "must leave it as it is: correct them, or pass plain JSON"
+)
+MAKE_VALID: Final = (
+    "A worker validates the value again from its JSON: give it fields that the annotated class "
+    "accepts, or pass plain JSON"
+)
+TELL_APART: Final = (
+    "Name the value's own class in the annotation. If a union already does, its members have the same "
+    "JSON: give each class a Literal field, or use separate parameters"
+)
+CONVERT: Final = "Convert it to a dataclass, a model or plain JSON, or pass an object's id"
+FLATTEN: Final = "Pass a flatter value, without cycles"
+SEND_PLAIN: Final = "Plain JSON needs no annotation"
+
+
+class Misfit(TypeError, ValueError):
+    """A value, its JSON and its annotation do not go together."""
+
+    def __init__(self, problem: str, advice: str = ANNOTATE) -> None:
+        super().__init__(problem)
+        self.advice = advice
+
+
+def unsupported(cls: type) -> Misfit:
+    advice = LOAD_IN_TASK if is_secret(cls) else CONVERT
+    return Misfit(f"JSON cannot hold a value of the type {cls.__name__}", advice)
+
+
+def is_secret(cls: type) -> bool:
+    return hasattr(cls, "get_secret_value")
+
+
+def advice_for(error: Exception) -> str:
+    """What the sender can do about an error. One of another class comes from the application's code."""
+    if isinstance(error, Misfit):
+        return error.advice
+    return FLATTEN if isinstance(error, RecursionError) else MAKE_VALID

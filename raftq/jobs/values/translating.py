@@ -1,0 +1,396 @@
+"""Rewrites JSON that was written for one shape, so that it means the same to a reader with another.
+
+Rules:
+1. Members of enums, fields and the classes of a union are matched by name, never by number or position.
+2. A part whose type has changed passes only if it stays equal, as an `int` does for a `float`. Otherwise
+   bytes would arrive as their base64, or a number as some member of an enum.
+3. A field that the reader lacks is refused. A result may lose it, unless it looks renamed.
+4. The sender of a remote task has never seen the annotation, so its types are no promise. Rule 2 does not apply.
+"""
+
+from collections.abc import Callable, Sequence
+from copy import deepcopy
+from typing import Any, Final
+
+from raftq.jobs.values.comparing import check_no_field_dropped
+from raftq.jobs.values.directions import ByName, Chosen, ParsedKey
+from raftq.jobs.values.enums import keeps_members, translate_member
+from raftq.jobs.values.hints import ANY, Hint
+from raftq.jobs.values.kinds import JSON_SCALARS
+from raftq.jobs.values.matching import PLAIN_KINDS, PLAIN_LEAVES, Matcher, item_refs
+from raftq.jobs.values.models import UNSET_KEY
+from raftq.jobs.values.positions import MODELS, Position, UnsetFields
+from raftq.jobs.values.reading import read_translated
+from raftq.jobs.values.refusals import Misfit
+from raftq.jobs.values.shapes import (
+    ARRAYS,
+    ENUMS,
+    OBJECTS,
+    RECORDS,
+    UNKNOWN,
+    UNREAD,
+    UNTYPED,
+    LocalShape,
+    Node,
+    Ref,
+    Shape,
+    local_shape,
+    telling_hints,
+)
+from raftq.jobs.values.writing import key_text, write_all_fields
+
+_EQUAL_AS: Final[dict[type, set[str]]] = {
+    str: {"str"},
+    bool: {"bool"},
+    int: {"int", "float", "Decimal"},
+    float: {"float"},
+}
+
+
+class _FieldMisfit(Misfit):
+    """A misfit that already names its field."""
+
+
+def is_unchanged(sent: Shape, hints: Sequence[Hint]) -> bool:
+    """Whether these annotations have the sender's shape."""
+    return sent.digest == local_shape(hints, is_extended=sent.is_extended).shape.digest
+
+
+def read_changed(data: Any, sent: Shape, hints: Sequence[Hint], *, is_result: bool = False) -> Any:
+    """The value that a sender with another shape meant. Raises: Exception, which names the difference."""
+    own = local_shape(hints, is_extended=True)
+    translation = _Translation(sent, own, is_result=is_result)
+    translated = translation.translate(data, sent.root, own.shape.root, Position())
+    # Text inside a remote sender's value stays text under `Path`, as it does in the basic format.
+    is_extended = sent.is_extended or not sent.is_inferred or "str" not in sent.reachable(sent.root)
+    value = read_translated(translated, *telling_hints(hints), is_extended=is_extended)
+    if sent.is_inferred:  # The translation has passed over its parts without names.
+        check_no_field_dropped(translated, write_all_fields(value))
+    return value
+
+
+class _Translation:
+    """The translation of one value."""
+
+    def __init__(self, sent: Shape, own: LocalShape, *, is_result: bool) -> None:
+        self._sent = sent
+        self._own = own.shape
+        self._member_hints = own.member_hints
+        self._is_result = is_result
+        self._sent_matcher = Matcher(sent)
+        self._own_matcher = Matcher(own.shape)
+        self._unions: dict[tuple[int, Ref, Ref], tuple[Any, Any]] = {}
+        """A part of the JSON, and its translation or its misfit. It keeps recursive unions linear."""
+
+    def translate(self, data: Any, sent: Ref, own: Ref, position: Position) -> Any:
+        """Raises: Misfit."""
+        sent_node, own_node = self._sent.node(sent), self._own.node(own)
+        if data is None and None not in sent_node.members.values():
+            return None
+        if self._sent.is_inferred and not self._has_names(sent):
+            return data
+        if "union" not in (sent_node.kind, own_node.kind):
+            return self._single(data, sent, own, position)
+        key = id(data), sent, own
+        if key not in self._unions:
+            try:
+                self._unions[key] = data, self._union(data, sent, own, position)
+            except Misfit as misfit:
+                self._unions[key] = data, misfit
+        _, translated = self._unions[key]
+        if isinstance(translated, Misfit):
+            raise translated
+        return translated
+
+    def _has_names(self, sent: Ref) -> bool:
+        nodes = map(self._sent.node, self._sent.reachable(sent))
+        return any(
+            node.kind in ENUMS or node.kind == "NamedTuple" or node.defaults for node in nodes
+        )
+
+    # --- Unions ------------------------------------------------------------------------------
+
+    def _union(self, data: Any, sent: Ref, own: Ref, position: Position) -> Any:
+        meant = self._meant_members(data, sent, own, position)
+        if not meant:
+            return self._opaque(data, sent, own)
+        pairs = [
+            self._into_union(data, each, self._counterparts(data, each, sent, own), position)
+            for each in meant
+        ]
+        members = [member for member, _ in pairs]
+        translated = pairs[0][1]
+        if any(other != translated for _, other in pairs[1:]):
+            raise Misfit(
+                f"{_label(self._sent, sent)} has changed, and its members have the same JSON"
+            )
+        is_guess = self._sent.is_inferred and self._sent.node(meant[0]).kind not in ENUMS
+        if members[0] == own or (is_guess and translated == data):
+            return translated
+        # pydantic is left to choose where it chooses rightly, so that its validators see JSON.
+        if position.is_in_own_model and members == self._own_matcher.best_members(
+            translated, own, is_in_model=True
+        ):
+            return translated
+        if position.is_in_own_model and "bytes" in self._own.reachable(members[0]):
+            raise Misfit(f"its bytes could now pass for another member of {_label(self._own, own)}")
+        return Chosen(translated, tuple(self._member_hints[own, member] for member in members))
+
+    def _meant_members(self, data: Any, sent: Ref, own: Ref, position: Position) -> list[Ref]:
+        """The sender's members that the JSON may stand for. Only their validators could tell several apart."""
+        members = self._sent_matcher.best_members(data, sent, is_in_model=position.is_in_sent_model)
+        if self._sent.is_inferred:  # Its union stands for all the values of a dict or a list.
+            labels = {self._own.node(each).label for each in self._own.alternatives(own)}
+            members = [each for each in members if self._sent.node(each).label in labels] or members
+            enums = [node for node in map(self._sent.node, members) if node.kind in ENUMS]
+            takes_enum = any(
+                self._own.node(each).kind in ENUMS for each in self._own.alternatives(own)
+            )
+            if len(enums) > 1 and takes_enum and not isinstance(data, str):
+                raise Misfit(f"members of {enums[0].name} and {enums[1].name} have the same JSON")
+        if members and self._sent.node(members[0]).kind in RECORDS:
+            return [each for each in members if self._sent.node(each).kind in RECORDS]
+        return members[:1]
+
+    def _counterparts(self, data: Any, member: Ref, sent: Ref, own: Ref) -> list[Ref]:
+        """The reader's members that may stand for one of the sender's, the likeliest first."""
+        node = self._sent.node(member)
+        options = self._own.alternatives(own)
+        namesakes = [
+            each for each in options if node.name and self._own.node(each).name == node.name
+        ]
+        # A class that the sender knew beside this one is not its new name.
+        rivals = {self._sent.node(each).name for each in self._sent.alternatives(sent)} - {""}
+        others = [
+            each
+            for each in options
+            if self._sent.is_inferred or self._own.node(each).name not in rivals
+        ]
+        if not namesakes and not others:
+            raise Misfit(f"it was sent as {node.label}, and is now {_label(self._own, own)}")
+        labels = _labels_in(self._sent, member)
+
+        def likeness(option: Ref) -> tuple[bool, bool, int]:
+            has_same_kind = self._own.node(option).kind == node.kind
+            return (
+                _labels_in(self._own, option) == labels,
+                has_same_kind,
+                self._own_matcher.fit(data, option),
+            )
+
+        ranked = sorted(namesakes or others, key=likeness, reverse=True)
+        has_same_types, has_same_kind, _ = likeness(ranked[0])
+        if has_same_types and not node.name and node.kind != "Literal":
+            return ranked[:1]
+        if has_same_kind and node.name:
+            return [each for each in ranked if self._own.node(each).name]
+        return ranked
+
+    def _into_union(
+        self, data: Any, sent: Ref, options: list[Ref], position: Position
+    ) -> tuple[Ref, Any]:
+        """The first of the reader's members that takes the JSON, and the JSON for it."""
+        misfits = []
+        for option in options:
+            try:
+                return option, self._single(data, sent, option, position)
+            except Misfit as misfit:
+                misfits.append(misfit)
+        raise misfits[0]
+
+    # --- Other types -------------------------------------------------------------------------
+
+    def _single(self, data: Any, sent_ref: Ref, own_ref: Ref, position: Position) -> Any:
+        sent, own = self._sent.node(sent_ref), self._own.node(own_ref)
+        if UNKNOWN in (own.kind, sent.kind):
+            return data  # The reader says which annotation it cannot evaluate.
+        if own.kind == UNTYPED and (self._is_result or sent.kind == UNTYPED):
+            return data
+        if sent.kind in ENUMS and own.kind in ENUMS:
+            return translate_member(data, sent, own)
+        if "RootModel" in (sent.kind, own.kind):
+            return self._with_unset(self._root, data, sent_ref, own_ref, position)
+        if isinstance(data, dict) and _are_both(OBJECTS, sent, own):
+            return self._with_unset(self._object, data, sent_ref, own_ref, position)
+        if isinstance(data, list) and _are_both(ARRAYS, sent, own):
+            return self._array(data, sent, own, position)
+        if (
+            sent.kind == own.kind == "bytes"
+            and position.is_in_sent_model != position.is_in_own_model
+        ):
+            raise Misfit("it has moved into or out of a model, which writes bytes in another way")
+        if sent.kind == own.kind and sent.kind != "Literal":
+            return data if isinstance(sent_ref, str) else self._opaque(data, sent_ref, own_ref)
+        return self._retyped(data, sent, own, position)
+
+    def _with_unset(
+        self,
+        translate: Callable[[Any, Ref, Ref, Position], Any],
+        data: Any,
+        sent: Ref,
+        own: Ref,
+        position: Position,
+    ) -> Any:
+        """Translate what may be a model on either side, and carry over which of its fields are unset."""
+        sent_node, own_node = self._sent.node(sent), self._own.node(own)
+        inner = position.inside(sent_node, own_node)
+        if sent_node.kind not in MODELS or not isinstance(data, dict) or UNSET_KEY not in data:
+            return translate(data, sent, own, inner)
+        fields = dict(data)
+        unset = UnsetFields(fields.pop(UNSET_KEY))
+        translated = translate(fields, sent, own, inner._replace(unset=unset, path=""))
+        if own_node.kind not in MODELS or not isinstance(translated, dict):
+            return translated
+        if position.is_in_own_model:
+            raise Misfit(
+                f"{own_node.name} is now inside a model, and would lose which fields are set"
+            )
+        return translated | {UNSET_KEY: unset.translated()}
+
+    def _root(self, data: Any, sent_ref: Ref, own_ref: Ref, position: Position) -> Any:
+        sent, own = self._sent.node(sent_ref), self._own.node(own_ref)
+        sent_root = sent.parts[0] if sent.kind == "RootModel" else sent_ref
+        own_root = own.parts[0] if own.kind == "RootModel" else own_ref
+        return self.translate(data, sent_root, own_root, position.at("root"))
+
+    def _retyped(self, data: Any, sent: Node, own: Node, position: Position) -> Any:
+        """Apply rule 2."""
+        if self._sent.is_inferred:
+            return data
+        if (
+            self._is_result
+            and sent.kind == UNTYPED
+            and isinstance(data, str)
+            and own.kind != "bytes"
+        ):
+            return data  # Without an annotation, a result has kept the text of any typed value.
+        if sent.kind == UNREAD and own.kind in {"PurePath", "URL", "datetime", "date"}:
+            return data if position.is_in_own_model else Chosen(data, (ANY,))
+        if sent.kind in PLAIN_LEAVES:
+            if (
+                own.kind == UNTYPED
+                or own.kind in _EQUAL_AS.get(type(data), ())
+                or data in own.choices
+            ):
+                return data
+            if own.kind == "Literal":
+                raise Misfit("the Literal has no such value")
+        raise Misfit(f"it was sent as {sent.label}, and is now {own.label}")
+
+    def _opaque(self, data: Any, sent: Ref, own: Ref) -> Any:
+        """Pass JSON that a serializer has written in its own way, if the types in it are as they were."""
+        own_nodes = [self._own.node(each) for each in self._own.reachable(own)]
+        for node in map(self._sent.node, self._sent.reachable(sent)):
+            is_kept = any(
+                other.label == node.label
+                and keeps_members(node, other)
+                and _starts_with(other, node)
+                for other in own_nodes
+            )
+            if not is_kept and (node.members or not self._sent.is_inferred):
+                raise Misfit(f"{node.label} has changed, and its JSON has a form of its own")
+        return data
+
+    def _array(self, data: list[Any], sent: Node, own: Node, position: Position) -> Any:
+        if sent.kind == own.kind == "NamedTuple":
+            return self._named_tuple(data, sent, own, position)
+        if own.kind == "set" and sent.kind != "set":
+            self._retyped(data, sent, own, position)
+        sent_refs, own_refs = item_refs(sent, len(data)), item_refs(own, len(data))
+        if min(len(sent_refs), len(own_refs)) < len(data):
+            raise Misfit(f"expected {len(own_refs)} items in {own.label}, not {len(data)}")
+        return [
+            self.translate(item, sent_refs[index], own_refs[index], position.at(index))
+            for index, item in enumerate(data)
+        ]
+
+    def _named_tuple(self, data: list[Any], sent: Node, own: Node, position: Position) -> Any:
+        own_names = list(own.fields)
+        items = ByName()
+        for index, (name, item) in enumerate(zip(sent.fields, data, strict=False)):
+            if self._has_field(name, sent, own):
+                items[name] = self._field(
+                    name, item, sent, own, position.at(index, own_names.index(name))
+                )
+        return [items[name] for name in own_names] if len(items) == len(own_names) else items
+
+    def _object(self, data: dict[str, Any], sent_ref: Ref, own_ref: Ref, position: Position) -> Any:
+        sent, own = self._sent.node(sent_ref), self._own.node(own_ref)
+        if sent.kind not in RECORDS and own.kind not in RECORDS:
+            return self._dict(data, sent, own, position)
+        if _is_closed(sent) and data.keys() - sent.fields.keys():
+            return self._opaque(data, sent_ref, own_ref)
+        fields = {}
+        # A default that the sender has left out is put back if the reader's differs.
+        omitted = {name: default for name, default in sent.defaults.items() if name not in data}
+        for name, item in (data | deepcopy(omitted)).items():
+            if self._has_field(name, sent, own):
+                translated = self._field(name, item, sent, own, position.at(name))
+                plain = translated.data if isinstance(translated, Chosen) else translated
+                if name in data or (name, plain) not in own.defaults.items():
+                    fields[name] = translated
+        return fields
+
+    def _has_field(self, name: str, sent: Node, own: Node) -> bool:
+        """Apply rule 3."""
+        if name in own.fields:
+            return True
+        looks_renamed = name in sent.fields and bool(own.fields.keys() - sent.fields.keys())
+        if looks_renamed or (_is_closed(own) and not self._is_result):
+            raise Misfit(f"it has the unknown field {name!r}, which {own.label} lacks here")
+        return not _is_closed(own)
+
+    def _field(self, name: str, item: Any, sent: Node, own: Node, position: Position) -> Any:
+        try:
+            return self.translate(item, _field_ref(sent, name), _field_ref(own, name), position)
+        except _FieldMisfit:
+            raise
+        except Misfit as misfit:
+            raise _FieldMisfit(f"{own.name or sent.name}.{name}: {misfit}") from None
+
+    def _dict(self, data: dict[str, Any], sent: Node, own: Node, position: Position) -> Any:
+        sent_key, sent_item = sent.parts or [UNTYPED, UNTYPED]
+        own_key, own_item = own.parts or [UNTYPED, UNTYPED]
+        entries: dict[str | ParsedKey, Any] = {}
+        seen = set()
+        for text, item in data.items():
+            old = self._sent_matcher.parse_key(text, sent_key)
+            new = self.translate(old, sent_key, own_key, position)
+            if repr(new) in seen:
+                raise Misfit(f"two of its keys are now the same {_label(self._own, own_key)}")
+            seen.add(repr(new))
+            stays_text = position.is_in_own_model or self._sent.is_inferred
+            key = key_text(new) if stays_text and type(new) in JSON_SCALARS else ParsedKey(new)
+            if own_key == UNTYPED:
+                key = new if type(new) in JSON_SCALARS and not stays_text else text
+            inner = position.at_key(old, self._sent.node(sent_key), new, self._own.node(own_key))
+            entries[key] = self.translate(item, sent_item, own_item, inner)
+        return entries
+
+
+def _are_both(kinds: frozenset[str], sent: Node, own: Node) -> bool:
+    """Whether both types are of these kinds. `Any` stands for a plain one."""
+    if own.kind == UNTYPED:
+        return sent.kind in kinds & PLAIN_KINDS
+    return own.kind in kinds and (sent.kind in kinds or sent.kind == UNTYPED)
+
+
+def _is_closed(node: Node) -> bool:
+    """Whether it holds only the fields that it declares."""
+    return node.kind in {"record", "model", "NamedTuple"} and not node.allows_extra
+
+
+def _starts_with(own: Node, sent: Node) -> bool:
+    return list(own.fields)[: len(sent.fields)] == list(sent.fields)
+
+
+def _field_ref(node: Node, name: str) -> Ref:
+    return node.parts[1] if node.kind == "dict" else node.fields.get(name, UNTYPED)
+
+
+def _label(shape: Shape, ref: Ref) -> str:
+    return " | ".join(shape.node(each).label for each in shape.alternatives(ref))
+
+
+def _labels_in(shape: Shape, ref: Ref) -> set[str]:
+    return {shape.node(each).label for each in shape.reachable(ref)}
