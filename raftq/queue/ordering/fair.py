@@ -43,11 +43,17 @@ MAX_IN_FLIGHT_PER_KEY: Final = "max_in_flight_per_key"
 DELIVERY_RATE_PER_KEY: Final = "delivery_rate_per_key"
 
 _BACKLOG: Final = 64
+"""A new key with this many messages counts as served (rule 3)."""
 _MANY_KEYS: Final = 1_024
+"""From this many keys on, they share turns (rule 3)."""
+_FIELD_BITS: Final = 64
+"""A heap entry is one integer with three fields: the key's messages in flight, its turn and its first offset."""
+_IN_FLIGHT_SHIFT: Final = 2 * _FIELD_BITS
 _OFFSET_MASK: Final = OFFSETS_END - 1
 _INDEXED_PER_WORK: Final = 8
 """Listing this many messages costs as much as requeuing one span."""
 _STALE_MIN: Final = 1_024
+"""This many heap entries may be out of date before they are cleaned up."""
 
 
 class KeyStats(NamedTuple):
@@ -64,13 +70,29 @@ class FairQueue:
     """A subscription's ready messages, listed by key."""
 
     __slots__ = (
-        "_changed", "_chosen", "_clock", "_column", "_eligible", "_heap", "_is_only_fair", "_is_ordered", "_key_of", "_keys",
-        "_limits", "_successors", "_taking", "_unkeyed", "postponed", "rates", "ready",
+        "_changed",
+        "_chosen",
+        "_clock",
+        "_column",
+        "_eligible",
+        "_heap",
+        "_is_only_fair",
+        "_is_ordered",
+        "_key_of",
+        "_keys",
+        "_limits",
+        "_successors",
+        "_taking",
+        "_unkeyed",
+        "postponed",
+        "rates",
+        "ready",
         "unindexed",
-    )  # fmt: skip
+    )
 
     def __init__(self, column: Column, *, is_ordered: bool) -> None:
-        self._column, self._is_ordered = column, is_ordered
+        self._column = column
+        self._is_ordered = is_ordered
         self._key_of = column.get
         self._limits = DeliveryLimits()
         self._is_only_fair = False
@@ -86,24 +108,28 @@ class FairQueue:
         self._unkeyed = 0
         """The ready messages from before the key column."""
         self._clock = 0
-        """Twice the number of messages served."""
+        """Twice the number of messages served. The turn of a new key is even, and that of a served one odd."""
         self._heap: list[int] = []
         """Entries that sort as rule 2 says, and end with the key's first offset."""
         self._eligible = 0
+        """The number of eligible keys."""
         self._changed: dict[KeyBacklog, None] = {}
         """The keys whose entries may be out of date."""
         self._taking: dict[KeyBacklog, None] = {}
         """With order per key, the keys of the delivery that is being built."""
         self._chosen: KeyBacklog | None = None
+        """The key of the last `head`."""
         self._successors = Successors(column)
 
     # --- Limits -------------------------------------------------------------------------------
 
     def configure(self, limits: DeliveryLimits) -> None:
-        """A new rate per key keeps the number of spent tokens."""
-        old, self._limits = self._limits, limits
+        """Apply new limits. A new rate per key keeps the number of spent tokens."""
+        old = self._limits
+        self._limits = limits
         self._is_only_fair = not self._is_ordered and limits.key == KeyLimits()
-        keyless, key = limits.keyless.rate, limits.key.rate
+        keyless = limits.keyless.rate
+        key = limits.key.rate
         if keyless is None or key is None:
             self.rates = None
         elif self.rates is None:
@@ -115,7 +141,9 @@ class FairQueue:
 
     def advance(self, log_time: int) -> None:
         """Refill the keys' buckets."""
-        for key in self.rates.advance(log_time) if self.rates is not None else ():
+        if self.rates is None:
+            return
+        for key in self.rates.advance(log_time):
             if key in self._keys:
                 self._changed[self._keys[key]] = None
 
@@ -128,7 +156,8 @@ class FairQueue:
     def has_room(self, offset: int) -> bool:
         """Whether this message's key may have one more in flight, whatever its rate."""
         key = self._key_of(offset)
-        backlog, limits = self._keys.get(key), self._limits.key if key else self._limits.keyless
+        backlog = self._keys.get(key)
+        limits = self._limits.key if key else self._limits.keyless
         return backlog is None or backlog.outstanding - backlog.retrying < limits.in_flight
 
     # --- Picking messages ---------------------------------------------------------------------
@@ -158,31 +187,39 @@ class FairQueue:
         return backlog.outstanding - backlog.retrying if backlog else 0
 
     def _first(self, backlog: KeyBacklog) -> int | None:
+        """Return the key's first waiting offset; None if it has none."""
         if self._unkeyed and not backlog.key:
             return self.ready.first()
         return backlog.offsets[backlog.at] if backlog.at < len(backlog.offsets) else None
 
     def _waiting(self, backlog: KeyBacklog) -> int:
+        """Count the key's waiting messages, as far as they are listed."""
         return len(backlog.offsets) - backlog.at + (0 if backlog.key else self._unkeyed)
 
     def _offer(self, backlog: KeyBacklog) -> None:
         """Bring the key's entry up to date."""
         if backlog.key and self._is_only_fair:  # The usual case, without calls.
-            offsets, at = backlog.offsets, backlog.at
+            offsets = backlog.offsets
+            at = backlog.at
             offset = offsets[at] if at < len(offsets) else None
-        elif (offset := self._first(backlog)) is not None and (
-            self._room(backlog) <= 0 or self._is_behind(backlog, offset)
-        ):
-            offset = None
+        else:
+            offset = self._first(backlog)
+            if offset is not None and (
+                self._room(backlog) <= 0 or self._is_behind(backlog, offset)
+            ):
+                offset = None
         if offset is None:
-            self._eligible -= backlog.entry >= 0
+            if backlog.entry != NOT_OFFERED:
+                self._eligible -= 1
             backlog.entry = NOT_OFFERED
             return
         entry = offset
         if self._limits.is_fair:
-            entry |= ((backlog.outstanding - backlog.retrying) << 64 | backlog.turn) << 64
+            in_flight = backlog.outstanding - backlog.retrying
+            entry |= (in_flight << _FIELD_BITS | backlog.turn) << _FIELD_BITS
         if entry != backlog.entry:
-            self._eligible += backlog.entry < 0
+            if backlog.entry == NOT_OFFERED:
+                self._eligible += 1
             backlog.entry = entry
             heappush(self._heap, entry)
 
@@ -194,12 +231,13 @@ class FairQueue:
         )
 
     def _refresh(self) -> None:
+        """Bring the entries of the changed keys up to date, and rebuild the heap if most of it is stale."""
         if self._changed:
             for backlog in self._changed:
                 self._offer(backlog)
             self._changed = {}
         if len(self._heap) > 2 * len(self._keys) + _STALE_MIN:
-            self._heap = [each.entry for each in self._keys.values() if each.entry >= 0]
+            self._heap = [each.entry for each in self._keys.values() if each.entry != NOT_OFFERED]
             heapify(self._heap)
 
     def _top(self) -> KeyBacklog | None:
@@ -215,7 +253,7 @@ class FairQueue:
         return None
 
     def head(self) -> Span | None:
-        """One message, since the next may be another key's."""
+        """Return the next message. It is only one, since the one after it may be another key's."""
         self._chosen = self._top()
         return self.ready.one(self._chosen.entry & _OFFSET_MASK) if self._chosen else None
 
@@ -232,6 +270,7 @@ class FairQueue:
         while left and (backlog := self._top()) is not None:
             heappop(self._heap)
             some = 1
+            # A key without rivals is served in one piece.
             if self._eligible == 1 and not self.postponed:
                 some = min(left, self._room(backlog), self._waiting(backlog))
             if self._unkeyed and not backlog.key:
@@ -257,40 +296,51 @@ class FairQueue:
         return count - left
 
     def _turn_mask(self) -> int:
-        """Rounds the clock down, so that up to half of the keys share a turn. No key gets that turn twice."""
+        """Return the mask that rounds the clock down to a turn. Up to half of the keys share it, each only once."""
         keys = len(self._keys)
-        return -1 if keys < _MANY_KEYS else -1 << keys.bit_length() - 1
+        return -1 if keys < _MANY_KEYS else -1 << (keys.bit_length() - 1)
 
     def _take_round(self, count: int) -> list[int]:
-        """A faster `take` of one message from each key that has the fewest in flight."""
+        """Serve one message of each key that has the fewest in flight, up to `count`, and return their offsets."""
         if self._top() is None:
             return []
-        heap, known, key_of, changed = self._heap, self._keys, self._key_of, self._changed
-        end, clock, mask = ((heap[0] >> 128) + 1) << 128, self._clock, self._turn_mask()
+        heap = self._heap
+        known = self._keys
+        key_of = self._key_of
+        changed = self._changed
+        fewest_in_flight = heap[0] >> _IN_FLIGHT_SHIFT
+        round_end = (fewest_in_flight + 1) << _IN_FLIGHT_SHIFT
+        clock = self._clock
+        mask = self._turn_mask()
         offsets: list[int] = []
-        while count and heap and heap[0] < end:
+        while count and heap and heap[0] < round_end:
             entry = heappop(heap)
-            backlog = known.get(key_of(offset := entry & _OFFSET_MASK))
+            offset = entry & _OFFSET_MASK
+            backlog = known.get(key_of(offset))
             if backlog is not None and backlog.entry == entry:
                 offsets.append(offset)
                 backlog.skip(1)
                 backlog.outstanding += 1
-                clock, count = clock + 2, count - 1
+                clock += 2
+                count -= 1
                 shared = clock & mask | 1
                 backlog.turn = shared if backlog.turn < shared else clock + 1
-                backlog.entry, changed[backlog] = NOT_OFFERED, None
+                backlog.entry = NOT_OFFERED
+                changed[backlog] = None
         self._clock = clock
         self._eligible -= len(offsets)
         return offsets
 
     def _take_unkeyed(self, count: int, taken: list[SpanFields]) -> None:
+        """Move the first `count` messages from before the key column to `taken`."""
         self._unkeyed -= count
         for start, stop in _first_of(self.ready.ranges(0), count):
             self.ready.take(start, stop, taken)
 
     def finish_delivery(self) -> None:
         self._changed |= self._taking
-        self._taking, self._chosen = {}, None
+        self._taking = {}
+        self._chosen = None
         self._successors.forget()
 
     # --- Adding and removing messages ---------------------------------------------------------
@@ -333,7 +383,8 @@ class FairQueue:
                 backlog.offsets.extend(range(keyed, stop))
                 self._note_backlog(backlog)
                 return
-        known, changed = self._keys, self._changed
+        known = self._keys
+        changed = self._changed
         for offset, key in enumerate(keys, keyed):
             backlog = known.get(key) or self._backlog(key)
             offsets = backlog.offsets
@@ -346,36 +397,45 @@ class FairQueue:
                 self._note_backlog(backlog)
 
     def _note_backlog(self, backlog: KeyBacklog) -> None:
-        if not backlog.turn & 1 and self._waiting(backlog) >= _BACKLOG:
+        """Count a new key as served once it has collected `_BACKLOG` messages (rule 3)."""
+        was_served = backlog.turn & 1
+        if not was_served and self._waiting(backlog) >= _BACKLOG:
             backlog.turn = self._clock + 1
             self._changed[backlog] = None
 
     def _unlist(self, start: int, stop: int) -> None:
+        """Remove messages from their keys' lists."""
         start, keyed, stop = self._indexed(start, stop)
         if start < keyed:
             self._unkeyed -= keyed - start
             self._forget_if_idle(self._backlog(0))
-        for key, _ in self._counts(keyed, stop) if keyed < stop else ():
+        if keyed >= stop:
+            return
+        for key, _ in self._counts(keyed, stop):
             backlog = self._backlog(key)
             backlog.remove(keyed, stop)
             self._forget_if_idle(backlog)
 
     def _forget_if_idle(self, backlog: KeyBacklog) -> None:
+        """Drop the record of a changed key that has neither waiting nor outstanding messages."""
         if not (backlog.outstanding or self._waiting(backlog)):
-            self._eligible -= backlog.entry >= 0
+            if backlog.entry != NOT_OFFERED:
+                self._eligible -= 1
             del self._keys[backlog.key], self._changed[backlog]
 
     def index_some(self, work: int) -> int:
         """List more of a backlog; returns the work done."""
         assert self.unindexed is not None, "there is a backlog to list"
-        most, first = work * _INDEXED_PER_WORK, self.unindexed
+        most = work * _INDEXED_PER_WORK
+        first = self.unindexed
         ranges = _first_of(islice(self._ranges(first, _OFFSET_MASK), work), most)
-        self.unindexed = ranges[-1][1] if ranges else None
+        self.unindexed = max((stop for _, stop in ranges), default=None)
         for part in ranges:
             self._list(*part)
         return 1 + len(ranges) + sum([stop - start for start, stop in ranges]) // _INDEXED_PER_WORK
 
     def _ranges(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        """Return the ready and the postponed messages in [start, stop), ascending."""
         return merge(self.ready.ranges(start, stop), self.postponed.covered(start, stop))
 
     def publish(self, start: int, stop: int) -> None:
@@ -412,12 +472,14 @@ class FairQueue:
         self._end(self._counts(start, stop))
 
     def end_all(self, starts: list[int], stops: list[int]) -> None:
-        """`end` for many ranges."""
+        """Record that the outstanding messages of many ranges are finished."""
         offsets = chain.from_iterable(map(range, starts, stops))
         self._end(Counter(map(self._key_of, offsets)).items())
 
     def _end(self, counts: Iterable[tuple[int, int]]) -> None:
-        known, changed = self._keys, self._changed
+        """Record that so many outstanding messages of each key are finished."""
+        known = self._keys
+        changed = self._changed
         for key, count in counts:
             backlog = known[key]
             backlog.outstanding -= count
@@ -439,14 +501,15 @@ class FairQueue:
         """Begin with `ready` and these other messages, all from before the key column."""
         self._unkeyed = self.ready.messages
         backlog = self._backlog(0)
-        backlog.outstanding, backlog.retrying = outstanding, retrying
+        backlog.outstanding = outstanding
+        backlog.retrying = retrying
         self._note_backlog(backlog)
         self._forget_if_idle(backlog)
 
     def withdraw(self, start: int, stop: int) -> list[Span]:
         found = self.ready.withdraw(start, stop)
         postponed = self.postponed.take(start, stop)
-        for low, high in [span[:2] for span in found] + postponed:
+        for low, high in [*map(BOUNDS, found), *postponed]:
             self._unlist(low, high)
         return found
 
@@ -456,7 +519,8 @@ class FairQueue:
         """In a fair queue, the first message of each key, then the second of each, and so on."""
         if not self._limits.is_fair:
             return held
-        keys = list(map(self._key_of, chain.from_iterable(starmap(range, map(BOUNDS, held)))))
+        offsets = chain.from_iterable(starmap(range, map(BOUNDS, held)))
+        keys = list(map(self._key_of, offsets))
         if len(set(keys)) in {1, len(keys)}:
             return held
         seen: dict[int, int] = {}
@@ -468,10 +532,11 @@ class FairQueue:
                 ranked.append((rank, offset, span))
         found: list[Span] = []
         for _, offset, span in sorted(ranked):
-            if found and found[-1].stop == offset and span.start < offset:
-                found[-1] = Span(found[-1].start, offset + 1, *span[2:])
+            start, _, count, failures, history = span
+            if found and found[-1].stop == offset and start < offset:
+                found[-1] = Span(found[-1].start, offset + 1, count, failures, history)
             else:
-                found.append(Span(offset, offset + 1, *span[2:]))
+                found.append(Span(offset, offset + 1, count, failures, history))
         return found
 
     def successors(self, held: list[Span], given: list[Span]) -> list[tuple[int, int]]:
@@ -486,31 +551,38 @@ class FairQueue:
     def reached(self) -> str:
         """The limit per key that holds back the oldest ready message, if any."""
         offset = self.oldest()
-        backlog = None if offset is None else self._keys.get(self._key_of(offset))
-        if offset is None or backlog is None or self._room(backlog) > 0:
+        if offset is None:
+            return ""
+        backlog = self._keys.get(self._key_of(offset))
+        if backlog is None or self._room(backlog) > 0:
             return ""
         return DELIVERY_RATE_PER_KEY if self.has_room(offset) else MAX_IN_FLIGHT_PER_KEY
 
     def blocked(
         self, outstanding: Callable[[int, int], Iterable[tuple[int, int]]]
     ) -> BlockedMessages | None:
-        """See `PerKeyQueue.blocked`."""
+        """Return the first ready message and the one that it waits for, as `PerKeyQueue.blocked` does."""
         offset = self.oldest()
-        backlog = None if offset is None else self._keys.get(key := self._key_of(offset))
-        first = None if backlog is None else self._first(backlog)
-        if offset is None or backlog is None or first is None:
+        if offset is None:
             return None
-        if not self._is_behind(backlog, first):
+        key = self._key_of(offset)
+        backlog = self._keys.get(key)
+        if backlog is None:
+            return None
+        first = self._first(backlog)
+        if first is None or not self._is_behind(backlog, first):
             return None
         parts = outstanding(key, offset) if backlog.outstanding else ()
-        before = [start for part in parts for start, _, of in self._column.runs(*part) if of == key]
+        runs = chain.from_iterable(starmap(self._column.runs, parts))
+        before = [start for start, _, run_key in runs if run_key == key]
         return BlockedMessages(offset, min(before, default=first), self.messages)
 
     def largest(self, count: int) -> list[KeyStats]:
         """The keys with the most waiting messages."""
         found = []
         for each in nlargest(count, self._keys.values(), key=self._waiting):
-            if (first := self._first(each)) is not None:
+            first = self._first(each)
+            if first is not None:
                 in_flight = each.outstanding - each.retrying
                 found.append(KeyStats(each.key, self._waiting(each), in_flight, first))
         return found
@@ -530,7 +602,7 @@ class FairQueue:
         ]
 
     def restore(self, encoded: list[Any], outstanding: Iterable[Span]) -> Steps:
-        """Call `configure` first, and `count_retries` afterwards."""
+        """Load the result of `encoded`. Call `configure` first, and `count_retries` afterwards."""
         ready, postponed, self.unindexed, self._clock, keys, turns, rates = encoded
         yield from self.ready.restore(ready)
         yield from self.postponed.restore(*postponed)
@@ -545,7 +617,8 @@ class FairQueue:
                 self._list(start, keyed)
                 for low in range(keyed, stop, BATCH_ROWS):
                     self._list(low, min(low + BATCH_ROWS, stop))
-                    yield from (None,) if stop - keyed > _BACKLOG else ()
+                    if stop - keyed > _BACKLOG:
+                        yield
             yield
         yield from self.count_all(outstanding)
         self._changed = {}
