@@ -31,6 +31,8 @@ def activate(state: State, _: Meta, command: ActivateLevel) -> Result[LevelActiv
     if command.level > state.level:
         state.touch(state.shared)
         state.shared.level = command.level
+        for partition in state.partitions.values():
+            state.watch_scans(partition)
     return Applied(LevelActivated(state.level))
 
 

@@ -24,7 +24,7 @@ from raftq.machine import (
     PastBound,
     finish,
 )
-from raftq.queue import commands, feature_level, prediction
+from raftq.queue import commands, feature_level, needed_level, prediction
 from raftq.queue.administration import (
     cancelling,
     cleanup,
@@ -169,6 +169,7 @@ class QueueMachine:
 
     def apply(self, meta: Meta, header: bytes, body: Buffer) -> Result[object]:
         kind = header[0] if header else 0
+        self._state.scans.budget.refill()
         try:
             if kind == PUBLISH:
                 if int.from_bytes(header[_STAMP_FLAGS], "little") & IMPORTED:
@@ -251,11 +252,12 @@ class QueueMachine:
         return QueueAdmission(self._state)
 
     def next_deadline(self) -> Micros | None:
-        first = self._state.deadlines.first()
+        first = 0 if self._state.has_pending_scan() else self._state.deadlines.first()
         return None if first is None else Micros(first)
 
     def is_only_tidying_due(self, log_time: Micros) -> bool:
-        return self._state.deadlines.is_only_folding_due(log_time)
+        state = self._state
+        return state.deadlines.is_only_folding_due(log_time) and not state.has_pending_scan()
 
     def tick_command(self) -> bytes:
         return commands.encode_tick()
@@ -366,6 +368,10 @@ class QueueMachine:
 
     def activation_command(self, rule: levels.Rule) -> bytes | None:
         return feature_level.activation_command(self._state, rule)
+
+    def needed_rule(self) -> levels.Rule | None:
+        """A rule that the leader should activate without being asked."""
+        return needed_level.needed_rule(self._state)
 
     def release_past_command(
         self, through: Index, chain: bytes, bounds: tuple[PastBound, ...]

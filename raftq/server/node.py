@@ -75,6 +75,7 @@ from raftq.server.controller.disk_pressure import DiskPressure
 from raftq.server.controller.leader_balance import LeaderBalancer
 from raftq.server.controller.members import MembershipController
 from raftq.server.controller.move_control import MoveControl
+from raftq.server.controller.needed_level import NeededLevels
 from raftq.server.controller.offers import RecoveryOffers
 from raftq.server.controller.partition_moves import PartitionMover
 from raftq.server.controller.queue_history import QueueHistoryController
@@ -289,6 +290,7 @@ class Node:
         )
         add(QueueHistoryController(context, router, calls))
         GroupCleanup(context)
+        NeededLevels(context)
         growth.QueueGrowth(context, router, calls)
         self.partition_mover = PartitionMover(context, router, calls)
 

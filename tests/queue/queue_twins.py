@@ -23,7 +23,7 @@ from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
 from raftq.queue.config import QueueConfig
 from raftq.queue.consuming import eviction, requeueing, session_commands
-from raftq.queue.ordering import per_key, turns
+from raftq.queue.ordering import key_fifos, turns
 from raftq.queue.replies import Published, Swept
 from raftq.queue.state import deliveries, sweeps
 from raftq.queue.state.transit import VERIFIED
@@ -47,7 +47,7 @@ def use_small_steps(monkeypatch):
         (deliveries, "CROWDED", 0),
         (deliveries, "LOOSE_ROWS", 2),
         (deliveries, "LOOSE_SPANS", 2),
-        (per_key, "LOOSE_MESSAGES", 4),
+        (key_fifos, "LOOSE_MESSAGES", 4),
         (turns, "LOOSE_TURNS", 2),
         (tick, "STEP_WORK", 8),
         (sweeps, "STEP_SPANS", 2),

@@ -8,26 +8,18 @@ from queue_keyed import keyed_log, observed
 from queue_large import HOUR, Unchecked, deep_size, most_calls_in_a_step, sweep
 from queue_world import QUEUE, Client, all_bytes, copy_of, offsets, replay
 
-from raftq.machine import Meta
 from raftq.queue.administration import tick
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.sweep import PURGE, REDRIVE
 from raftq.queue.machine import QueueMachine
-from raftq.queue.ordering import per_key, turns
+from raftq.queue.ordering import key_fifos, outstanding_keys, turns
 from raftq.queue.ordering.traits import Column
 from raftq.queue.structures import chunks, offset_index, packed_rows
 
 
-class Logged(Unchecked):
-    def apply(self, header, body=b"", *, position=0):
-        reply = super().apply(header, body, position=position)
-        self.log.append((Meta(self.index, 1, self.now, position), header, body))
-        return reply
-
-
 def keep_loose(monkeypatch, count):
-    monkeypatch.setattr(per_key, "LOOSE_MESSAGES", count)
-    monkeypatch.setattr(per_key, "LOOSE_KEYS", count)
+    monkeypatch.setattr(key_fifos, "LOOSE_MESSAGES", count)
+    monkeypatch.setattr(outstanding_keys, "LOOSE_KEYS", count)
     monkeypatch.setattr(turns, "LOOSE_TURNS", count)
 
 
@@ -36,11 +28,12 @@ def test_an_offset_index_finds_the_lowest_offset_of_a_value(monkeypatch):
     draw, column, model = Random(1), Column("Q"), set()
     values = [0, 1, 2, 3, (1 << 64) - 1]
     column.append(draw.choices(values, k=60))
-    index = column.new_index()
+    index = offset_index.OffsetIndex()
     for step in range(2_000):
         offset = draw.randrange(60)
         if draw.random() < (0.8, 0.05)[step // 200 % 2]:
-            index.add(column[offset], offset)
+            is_first = index.add(column[offset], offset)
+            assert is_first == (index.first(column[offset]) == offset)
             model.add(offset)
         else:
             assert index.discard(column[offset], offset) == (offset in model)
@@ -73,16 +66,16 @@ def test_storing_messages_changes_no_decision_digest_or_released_snapshot(seed, 
         assert list(outcomes(restarts=True)) == expected
 
 
-@pytest.mark.parametrize("seed", [2, 4])
-def test_probing_finds_the_same_oldest_message_as_searching_every_fifo(seed, monkeypatch):
-    log = keyed_log(seed, 3, 200, Logged)
-
-    def described(searched):
-        monkeypatch.setattr(per_key, "_SEARCHED_PER_PROBE", searched)
-        machine = QueueMachine()
-        return [(replay(machine, *line), machine.describe(QUEUE, 0)) for line in log]
-
-    assert repr(described(1)) == repr(described(1 << 30))
+def test_an_offset_set_agrees_with_a_set(monkeypatch):
+    monkeypatch.setattr(offset_index, "BLOCK_OFFSETS", 2)
+    draw, offsets, model = Random(1), offset_index.OffsetSet(), set()
+    for step in range(2_000):
+        offset = draw.randrange(60)
+        action = "add" if draw.random() < (0.8, 0.05)[step // 200 % 2] else "discard"
+        for each in offsets, model:
+            getattr(each, action)(offset)
+        assert offsets.size == len(model)
+        assert not model or offsets.first() == min(model)
 
 
 def test_the_oldest_message_is_found_without_visiting_every_blocked_key():

@@ -212,7 +212,7 @@ def test_the_work_of_a_command_does_not_grow_with_the_state(monkeypatch):
     monkeypatch.setattr(deliveries, "CROWDED", 0)
     monkeypatch.setattr(deliveries, "LOOSE_ROWS", 16)
     monkeypatch.setattr("raftq.queue.structures.packed_rows.CHUNK_ROWS", 32)
-    monkeypatch.setattr("raftq.queue.ordering.per_key._LOOSE_MAX", 16)
+    monkeypatch.setattr("raftq.queue.ordering.key_fifos.LOOSE_MAX", 16)
     small, large = work_per_command(500), work_per_command(2_000)
     assert {
         name: (small[name], work) for name, work in large.items() if work > 1.6 * small[name]

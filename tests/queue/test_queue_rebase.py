@@ -48,7 +48,7 @@ FIELDS = {
         ),
     ),
     "Schedule": ("_by_offset _by_time", "_clear_at _scanned waiting"),
-    "Traits": ("times", "is_stepped keys levels"),
+    "Traits": ("times", "is_stepped scan_budget keys levels"),
     "DedupIndex": (
         "_batches",
         "_buckets _captures _first _first_batch _ids _indexed _mask _offsets _seed",
@@ -83,13 +83,15 @@ FIELDS = {
     "PriorityScheduler": ("", "higher turn"),
     "ByTime": ("_by_offset _by_time _times", "messages unsorted"),
     "PerKeyQueue": (
-        "_fifos _stored",
+        "_fifos",
         (
-            "_chosen _finished _heads _key_of _loose_tried _more_outstanding _outstanding _ready "
-            "_ready_from _successors _scheduled _scheduler _staged _staged_stop _stored_starts _taking "
-            "_taking_ranges _traits first in_fifos last messages"
+            "_chosen_key _chosen_level _finished _heads _key_of _outstanding _ready_levels "
+            "_successors _scheduled _scheduler _staged _staged_stop _taking "
+            "_taking_ranges _traits first last messages"
         ),
     ),
+    "KeyFifos": ("_loose _stored", "_key_of _loose_tried _scheduled due messages"),
+    "OutstandingKeys": ("", "_counts indexed"),
     "FairQueue": (
         "rates ready",
         (
@@ -101,8 +103,8 @@ FIELDS = {
     "KeyBacklog": ("", "at entry key offsets outstanding retrying turn"),
     "KeyRates": ("_empty _full_at _now", "rates"),
     "Throttle": ("full_at now", "limits"),
-    "StoredFifos": ("_added rows", "_key_of _level_of heads starts"),
-    "MessageGroups": ("", "_available _last_taken _taken"),
+    "StoredFifos": ("_added rows", "_key_of _past_by_page past_spans starts"),
+    "MessageGroups": ("", "_available _is_chosen_retried _last_taken _taken"),
     "Turns": ("", "_first _key_at _later _next _numbers"),
 }
 """By class: the fields with log times, which `Shift` converts, and the timeless ones."""

@@ -8,9 +8,11 @@ Rules:
    and the steps of sweeps do not wait for the whole backlog, however many queues have one.
 3. After a leader change every delivery has at least min(visibility, 5 s, gap) left, because consumers could not
    acknowledge during the gap. This applies once per delivery, or constant elections would prevent expiry.
+4. The scans of queues that are ordered by key have a budget of their own, so they and the timers cannot starve each other.
 """
 
 from collections.abc import Callable, Iterable
+from operator import attrgetter
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -61,7 +63,7 @@ _DEFERRED_MAX: Final = 1_024
 """The most timers that a tick passes over in search of another queue's."""
 _UNSTORED_TOGETHER: Final = 32
 _SCATTERED_PER_WORK: Final = 4
-"""Waking this many messages that filters have scattered is one unit of work."""
+"""Waking this many messages that filters or keys have scattered is one unit of work."""
 
 _Lane = tuple[int, bool]
 """A queue, and whether the timers are its sweeps."""
@@ -72,10 +74,30 @@ def tick(state: State, meta: Meta) -> Result[Ticked]:
     if state.shared.unfinished_tick and (lane := _whose_turn(state, meta)) is not None:
         firing.run(lane)
     firing.run(None)
+    if state.has(levels.FULL_KEY_SCANS):
+        firing.effects += _continue_scans(state, meta)
     _note_unfinished(state, meta.log_time)
     state.apply_cost += STEP_WORK - firing.left
     # Deduplicate the effects, so that each subscription's receives are woken once.
     return Applied(Ticked(tuple(firing.redriven)), tuple(dict.fromkeys(firing.effects)))
+
+
+def _continue_scans(state: State, meta: Meta) -> list[Effect]:
+    """Spend the scan budget. The log index draws where to begin, so that no scan waits for another to end."""
+    pending = sorted(state.scans.pending(), key=attrgetter("place"))
+    if not pending:
+        return []
+    first = xxh3_64_intdigest(meta.index.to_bytes(8)) % len(pending)
+    budget = state.scans.budget
+    effects: list[Effect] = []
+    for scan in pending[first:] + pending[:first]:
+        if (before := budget.left) <= 0:
+            break
+        state.touch(scan.partition)
+        scan.ready_queue.scan()
+        state.apply_cost += (before - budget.left) // 2
+        effects += scan.subscription.available
+    return effects
 
 
 def _lane_of(due: Deadline) -> _Lane:
@@ -237,8 +259,14 @@ def _wake_scheduled(state: State, meta: Meta, due: Deadline, most: int) -> tuple
     """Wake the partition's ranges that are due; returns work and effects."""
     partition = state.partitions[due.queue, due.partition]
     state.touch(partition)
-    ranges = [partition.timers.scheduled.pop()]
     each = len(partition.subscriptions)
+    if partition.traits.scan_budget is not None and not partition.config.is_sqs:
+        ranges = _pop_due(
+            partition, meta.log_time, messages=most * _SCATTERED_PER_WORK // each or 1
+        )
+        work = len(ranges) + _messages(ranges) * each // _SCATTERED_PER_WORK
+        return work, make_ready(state, partition, ranges)
+    ranges = [partition.timers.scheduled.pop()]
     # Which ranges wake together depends on stale deadlines, which replicas do not share.
     if not partition.config.is_sqs_fifo:
         more = max(most // each, 1) - 1
@@ -251,6 +279,19 @@ def _wake_scheduled(state: State, meta: Meta, due: Deadline, most: int) -> tuple
         # A batch is one range in the schedule, but may be thousands in a subscription.
         work += _messages(ranges) // _SCATTERED_PER_WORK
     return work, make_ready(state, partition, ranges)
+
+
+def _pop_due(partition: Partition, now: int, *, messages: int) -> list[tuple[int, int]]:
+    """Take at most this many due messages from the schedule, since each may free a key of its own."""
+    schedule = partition.timers.scheduled
+    entries = messages // _SCATTERED_PER_WORK + 1
+    if count := _due_within(partition, now, entries=entries, messages=messages):
+        return schedule.pop_until(now, count)
+    entry = schedule.first()
+    assert entry is not None, "a live deadline has an entry"
+    _, start, _ = entry
+    schedule.remove_first_part(entry, start + messages)
+    return [(start, start + messages)]
 
 
 def _due_within(partition: Partition, now: int, *, entries: int, messages: int) -> int:

@@ -32,6 +32,7 @@ from raftq.queue.replies import Delivered, Delivery, Range, Received, TakerResul
 from raftq.queue.state import deliveries as in_flight
 from raftq.queue.state.deliveries import InFlight
 from raftq.queue.state.group import State
+from raftq.queue.state.key_scans import pending_scan
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.scattered import ScatteredFlight, ScatteredRanges
 from raftq.queue.state.sessions import Session
@@ -134,7 +135,7 @@ def _pick(
                 state, turn, meta.log_time, effects, wanted=(messages, message_bytes), first=first
             )
         if not held:
-            if subscription.deliverable:
+            if subscription.deliverable and not pending_scan(subscription):
                 break  # The next message exceeds the remaining byte budget.
             continue
 

@@ -7,6 +7,8 @@ Rules:
    because that takes a single command, which a long backlog would stall.
 """
 
+from itertools import chain
+
 from raftq.queue.config import BY_KEY
 from raftq.queue.effects import Effect
 from raftq.queue.ordering.fair import FairQueue
@@ -75,14 +77,21 @@ def _adopt_ordered(
     """Move a backlog that is ordered by key. Messages in flight or retrying still block their keys."""
     new.unindexed = partition.line.needed_from
     scheduled = partition.timers.scheduled.waiting
-    if partition.has_filtered:
-        # Filters leave a range for almost every message, which is too many to move one by one.
-        for part in scheduled.missing(old.first, old.last):
-            _append_unfinished(new.ready.new, subscription, *part)
-        for part in scheduled.covered(old.first, old.last):
-            _append_unfinished(new.postponed, subscription, *part)
-        old.last = old.first
-    for span in sorted(old.spans()):
+    if partition.traits.scan_budget is not None:
+        # Millions may have been scanned, so only those with a past move one by one.
+        spans = sorted(old.with_past())
+        first = max(subscription.start, partition.line.needed_from)
+        _adopt_as_new(new, subscription, scheduled, first, partition.next_offset)
+        for span in chain(spans, subscription.outstanding()):
+            new.ready.new.take(span.start, span.stop)
+            new.postponed.take(span.start, span.stop)
+    else:
+        if partition.has_filtered:
+            # Filters leave a range for almost every message, which is too many to move one by one.
+            _adopt_as_new(new, subscription, scheduled, old.first, old.last)
+            old.last = old.first
+        spans = sorted(old.spans())
+    for span in spans:
         for part in scheduled.covered(span.start, span.stop):
             new.postpone(*part)
         for start, stop in scheduled.missing(span.start, span.stop):
@@ -91,9 +100,28 @@ def _adopt_ordered(
     run(new.count_retries(subscription.delayed.ranges(0, partition.next_offset)))
 
 
-def _append_unfinished(target: RangeSet, subscription: Subscription, start: int, stop: int) -> None:
-    if edges := subscription.finished.missing_edges(start, stop):
-        target.append(edges, sum(edges[1::2]) - sum(edges[::2]))
+def _adopt_as_new(
+    new: FairQueue, subscription: Subscription, scheduled: RangeSet, start: int, stop: int
+) -> None:
+    """Give an empty queue the unfinished messages of a range, as if none had been delivered."""
+    if start >= stop:
+        return
+    unfinished = subscription.finished.missing_edges(start, stop)
+    due = _shared_edges(unfinished, scheduled.missing_edges(start, stop))
+    # Where a due range begins or ends together with an unfinished one, no postponed range does.
+    postponed = sorted(set(unfinished).symmetric_difference(due)) if due else unfinished
+    for target, edges in (new.ready.new, due), (new.postponed, postponed):
+        if edges:
+            target.append(edges, sum(edges[1::2]) - sum(edges[::2]))
+
+
+def _shared_edges(some: list[int], others: list[int]) -> list[int]:
+    """The intersection of two sets of ranges, each given as starts and stops in turn."""
+    starts = sorted(some[::2] + others[::2])
+    stops = sorted(some[1::2] + others[1::2])
+    # Two ranges overlap exactly where a start comes before the previous stop.
+    overlaps = zip(starts[1:], stops, strict=False)
+    return [edge for start, stop in overlaps if start < stop for edge in (start, stop)]
 
 
 def revert_if_unused(partition: Partition) -> None:

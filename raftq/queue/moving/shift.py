@@ -165,9 +165,10 @@ class Shift:
             for level in queue._fifos:
                 yield from self._ready(level)
         elif isinstance(queue, PerKeyQueue):
-            queue._stored.flush()
-            queue._stored.rows = yield from rewritten(queue._stored.rows, SpanRows(), row)
-            yield from self._lists(queue._fifos.values())
+            stored = queue._fifos._stored
+            if stored.past_spans:
+                stored.rows = yield from rewritten(stored.rows, SpanRows(), row)
+            yield from self._lists(queue._fifos._loose.values())
         else:
             assert isinstance(queue, ByTime), "there is no other ordering"
             queue._by_offset = yield from rewritten(queue._by_offset, SpanRows(), row)

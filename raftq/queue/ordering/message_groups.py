@@ -32,18 +32,23 @@ _SCAN_MESSAGES: Final = 1_024
 class MessageGroups(PerKeyQueue):
     """A subscription's per-key FIFOs, served one key at a time."""
 
-    __slots__ = ("_available", "_last_taken", "_taken")
+    __slots__ = ("_available", "_is_chosen_retried", "_last_taken", "_taken")
 
     def __init__(self, traits: Traits, *, scheduled: RangeSet, finished: RangeSet) -> None:
         super().__init__(traits, scheduled=scheduled, finished=finished, levels=1)
         self._available = Turns()
+        self._is_chosen_retried = False
         self._taken: list[tuple[int, int, int]] = []
         """(key, start, stop) of the delivery that is being built."""
         self._last_taken: list[tuple[int, int, int]] = []
 
     @property
+    def is_window_full(self) -> bool:
+        return self.in_fifos >= SEARCH_WINDOW
+
+    @property
     def deliverable(self) -> int:
-        unscanned = self.last - self.first if self.in_fifos < SEARCH_WINDOW else 0
+        unscanned = 0 if self.is_window_full else self.last - self.first
         return min(len(self._available) + unscanned, self.messages)
 
     def head(self) -> Span | None:
@@ -52,19 +57,21 @@ class MessageGroups(PerKeyQueue):
         key = self._available.first()
         if key is None:
             return None
-        if self._stored_starts.size:
-            stored = self._stored_starts.first(key)
-            if stored is not None and stored == self._first_of(key):
-                self._load(stored)
-        span = self._fifos[key][0]
-        return span._replace(stop=self._ready_until(span, span.stop - span.start))
+        start = self._fifos.first(key)
+        assert start is not None, "an available key has a message"
+        span = self._due_head(key, start, self.messages)
+        self._chosen_key = key
+        self._is_chosen_retried = span.delivery_count > 0
+        return span
 
     def take_head(self, stop: int) -> None:
-        key = self._available.first()
-        assert key is not None, "there is a head"
-        if self._fifos[key][0].delivery_count and not self._taken:
+        key = self._chosen_key
+        if self._is_chosen_retried and not self._taken:
             self._look_ahead()  # A key that keeps failing must not hide those behind its backlog.
-        self._taken.append((key, self._cut_head(key, stop), stop))
+        start = self._fifos.cut_head(key, stop)
+        self.messages -= stop - start
+        self._taken.append((key, start, stop))
+        self._offer(key)
 
     def take(self, count: int, taken: list[SpanFields]) -> int:
         del count, taken
@@ -73,7 +80,7 @@ class MessageGroups(PerKeyQueue):
     def finish_delivery(self) -> None:
         for key, start, stop in self._taken:
             for offset in range(start, stop):
-                self._more_outstanding.add(key, offset)
+                self._outstanding.indexed.add(key, offset)
             self._available.discard(key)
         self._last_taken, self._taken = self._taken, []
 
@@ -84,38 +91,39 @@ class MessageGroups(PerKeyQueue):
 
     def _note_outstanding(self, keys: list[int], offsets: Iterable[int]) -> None:
         """Rule 1 needs their offsets, so none is only counted."""
-        for key, offset in zip(keys, offsets, strict=True):
-            self._more_outstanding.add(key, offset)
+        self._outstanding.add_to_index(keys, offsets)
 
-    def _offer(self, key: int) -> None:
-        offset = self._first_of(key)
-        if offset is not None and self._scheduled.first_missing(offset) == offset:
-            outstanding = self._more_outstanding.first(key)
-            if outstanding is None or offset < outstanding:
+    def _offer_at(self, key: int, first: int | None) -> None:
+        if first is not None and self._is_due(first):
+            outstanding = self._outstanding.indexed.first(key)
+            if outstanding is None or first < outstanding:
                 self._available.add(key)
                 return
         self._available.discard(key)
 
     def _look_ahead(self) -> bool:
-        if self.first >= self.last or self.in_fifos >= SEARCH_WINDOW:
+        if self.first >= self.last or self.is_window_full:
             return False
         start = self._key_of.skip_folded(self.first, self.last, _SCAN_MESSAGES)
         self.first = min(self.last, start + _SCAN_MESSAGES)
-        for low, high in self._finished.missing(start, self.first):
-            self._enqueue_new(low, high)
+        self._append(self._unfinished_runs(start, self.first))
         return True
 
+    def _stores_new(self) -> bool:
+        """Never, since `SEARCH_WINDOW` bounds them."""
+        return False
+
     def end(self, start: int, stop: int) -> None:
-        for low, high, key in self._keys(start, stop):
+        for low, high, key in self._runs(start, stop):
             for offset in range(low, high):
-                self._more_outstanding.discard(key, offset)
-            if key in self._fifos or self._stored_starts.size:
-                self._offer(key)
+                self._outstanding.indexed.discard(key, offset)
+            self._offer(key)
 
     def delay(self, start: int, stop: int) -> None:
         """Record that ready messages have been scheduled for later. `wake` makes them ready again."""
         self.messages -= stop - start
-        for _, _, key in self._keys(start, min(stop, self.first)):
+        self._fifos.due.take(start, stop)
+        for _, _, key in self._runs(start, min(stop, self.first)):
             self._offer(key)
 
     def encoded(self) -> list[Any]:

@@ -1,161 +1,159 @@
-"""The compressed part of a subscription's per-key FIFOs.
-
-A few thousand requeued or redriven spans are kept as objects, and the others here. A key's FIFO is both parts
-merged by offset. Which part has a span is not part of the state, so no decision or digest may depend on it.
-"""
+"""The compressed part of a subscription's per-key FIFOs, and the encoding of both parts."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from heapq import merge
-from itertools import chain, islice
-from typing import Any
+from itertools import islice
+from typing import Any, Final
 
 import cbor2
 
+from raftq.queue.ordering.key_runs import KeyRuns
 from raftq.queue.ordering.traits import Column
-from raftq.queue.structures.chunks import Chunks, Steps, batches
-from raftq.queue.structures.combined import combine, separate
+from raftq.queue.structures.chunks import Chunks
+from raftq.queue.structures.combined import combine
 from raftq.queue.structures.deferred import read_rows, row_chunks, sorted_chunks
 from raftq.queue.structures.offset_index import OffsetIndex
 from raftq.queue.structures.packed_rows import Row
-from raftq.queue.structures.ranges import RangeSet
-from raftq.queue.structures.span_rows import SpanRows, bounds, read_row, span_row
-from raftq.queue.structures.spans import START, Span, read_spans
+from raftq.queue.structures.span_rows import SpanRows, bounds, fresh_rows, read_span, span_row
+from raftq.queue.structures.spans import START, Span, as_spans, read_spans
+
+_PAGE_OFFSETS: Final = 256
 
 
-def _spans(rows: Iterable[Row]) -> Iterator[Span]:
-    return (read_row(row)[0] for row in rows)
+def spans_of(rows: Iterable[Row]) -> Iterator[Span]:
+    """Decode rows on demand."""
+    return (tuple.__new__(Span, read_span(row)) for row in rows)
 
 
-def _decoded(stored: Chunks | Iterable[Any]) -> Iterator[list[Span]]:
-    return map(read_spans, read_rows(stored))
+def decoded_spans(encoded: Chunks | Iterable[Any]) -> Iterator[list[Span]]:
+    """The spans that a snapshot has outside the rows, a step's worth at a time."""
+    return map(read_spans, read_rows(encoded))
+
+
+def has_past(span: Span) -> bool:
+    """Whether the span differs from new messages."""
+    return bool(span.delivery_count or span.history)
 
 
 class StoredFifos:
     """Disjoint spans, each of one key."""
 
-    __slots__ = ("_added", "_key_of", "_level_of", "heads", "rows", "starts")
+    __slots__ = ("_added", "_key_of", "_past_by_page", "past_spans", "rows", "starts")
 
-    def __init__(self, key_of: Column, level_of: Column | None, levels: int) -> None:
-        self._key_of, self._level_of = key_of, level_of
+    def __init__(self, key_of: Column) -> None:
+        self._key_of = key_of
         self.rows = SpanRows()
         self._added: list[Span] = []
-        self.starts = key_of.new_index()
+        self.starts = OffsetIndex()
         """The first offset of each span, by key."""
-        self.heads = [OffsetIndex() for _ in range(levels)]
-        """By priority level, the first offsets of exactly the spans that can be delivered."""
+        self.past_spans = 0
+        """The number of spans for which `has_past` holds."""
+        self._past_by_page: dict[int, int] = {}
+        """The same, by the page of their first offset."""
 
-    def heads_at(self, offset: int) -> OffsetIndex:
-        """The heads of this message's priority level."""
-        return self.heads[self._level_of[offset] if self._level_of else 0]
-
-    def block(self, key: int) -> None:
-        """Record that the key's first stored span cannot be delivered."""
-        if (offset := self.starts.first(key)) is not None:
-            self.heads_at(offset).discard(0, offset)
+    @property
+    def past_bytes(self) -> int:
+        """Roughly the size of the spans with a past in a snapshot."""
+        return self.rows.stored_bytes * self.past_spans // max(len(self.rows), 1)
 
     def add(self, key: int, span: Span) -> None:
-        """Call `flush` before `rows` is read again."""
+        """Add one span. Call `flush` before `rows` is read again."""
         self._added.append(span)
-        self.starts.add(key, span.start)
+        self.index(key, span)
 
     def flush(self) -> None:
         if self._added:
             self.rows.add(map(span_row, self._added))
             self._added.clear()
 
+    def add_new(self, runs: KeyRuns) -> list[bool]:
+        """Add messages that were never delivered. Returns whether each run is the first of its key here."""
+        self.rows.add(fresh_rows(zip(runs.starts, runs.stops, strict=True)))
+        return list(map(self.starts.add, runs.keys, runs.starts))
+
+    def index(self, key: int, span: Span) -> bool:
+        """Add a span of `rows` to the indexes, and return whether it is the first of its key here."""
+        if has_past(span):
+            self._count_past(span, 1)
+        return self.starts.add(key, span.start)
+
+    def _unindex(self, key: int, span: Span) -> None:
+        self.starts.discard(key, span.start)
+        if has_past(span):
+            self._count_past(span, -1)
+
+    def _count_past(self, span: Span, step: int) -> None:
+        self.past_spans += step
+        page = span.start // _PAGE_OFFSETS
+        if count := self._past_by_page.pop(page, 0) + step:
+            self._past_by_page[page] = count
+
     def take(
-        self, start: int, most: int, is_blocked: Callable[[int], bool]
-    ) -> Iterator[tuple[int, Span, bool]]:
-        """Remove the span at `start`, and those among the `most` from it on whose keys are not blocked.
+        self, start: int, most: int, is_wanted: Callable[[int], bool]
+    ) -> Iterator[tuple[int, Span]]:
+        """Remove the span at `start`, and of the `most` from it on, those whose first offset `is_wanted`.
 
-        Yields the key, the span and whether it was among the heads.
+        Yields the key and the span of each.
         """
-        key_of = self._key_of
-        rows = list(islice(self.rows.starting(start), most))
-        rows[1:] = [row for row in rows[1:] if not is_blocked(key_of[bounds(row)[0]])]
+        first, *following = islice(self.rows.starting(start), most)
+        rows = [first, *[row for row in following if is_wanted(START(bounds(row)))]]
         self.rows.discard(rows)
-        for span in _spans(rows):
-            yield key_of[span.start], span, self._forget(span.start)
-
-    def _forget(self, start: int) -> bool:
-        self.starts.discard(self._key_of[start], start)
-        return self.heads_at(start).discard(0, start)
+        for span in as_spans(map(read_span, rows)):
+            key = self._key_of[span.start]
+            self._unindex(key, span)
+            yield key, span
 
     def cut(self, start: int, stop: int) -> list[Span]:
-        """Remove and return the messages in [start, stop). The caller offers their keys again."""
+        """Remove and return the messages in [start, stop)."""
         whole, inside, outside = self.rows.cut(start, stop)
-        for low, _ in map(bounds, whole):
-            self._forget(low)
-        for low, _ in map(bounds, outside):
-            self.starts.add(self._key_of[low], low)
-        return list(_spans(inside))
+        for span in spans_of(whole):
+            self._unindex(self._key_of[span.start], span)
+        for span in spans_of(outside):
+            self.index(self._key_of[span.start], span)
+        return list(spans_of(inside))
 
     def overlapping(self, start: int, stop: int) -> Iterator[Span]:
-        return _spans(self.rows.overlapping(start, stop))
+        """The spans with messages in [start, stop), ascending."""
+        return spans_of(self.rows.overlapping(start, stop))
 
-    def first_due(self, scheduled: RangeSet) -> int | None:
-        """The lowest offset that is not in `scheduled`."""
-        offset = 0
-        while row := next(self.rows.overlapping(offset, 1 << 64), None):
-            start, stop = bounds(row)
-            offset = scheduled.first_missing(start)
-            if offset < stop:
-                return offset
-        return None
+    def with_past(self, start: int, stop: int) -> Iterator[Span]:
+        """Those of `overlapping` that have a past. It skips the pages of new ones, which may be millions."""
+        first = next(self.overlapping(start, stop), None) if self.past_spans else None
+        if first is None:
+            return
+        pages = range(first.start // _PAGE_OFFSETS, stop // _PAGE_OFFSETS + 1)
+        candidates = pages if len(pages) < len(self._past_by_page) else self._past_by_page
+        for page in sorted(each for each in candidates if each in self._past_by_page):
+            low = max(page * _PAGE_OFFSETS, first.start)
+            high = min((page + 1) * _PAGE_OFFSETS, stop)
+            for span in filter(has_past, self.overlapping(low, high)):
+                if span.start >= low:
+                    yield span
 
     def encoded(self, loose: list[Span]) -> Chunks:
         """Both parts of the FIFOs. Below feature level 3, one array of spans by offset."""
-        frozen, ordered = self.rows.copy(), sorted_chunks(loose)
+        frozen = self.rows.copy()
+        ordered = sorted_chunks(loose)
 
         def inline(_: Sequence[bytes]) -> Iterator[bytes]:
             if not frozen:
                 yield from ordered.inline(ordered.parts)
                 return
             spans: list[Span] = []
-            for some in _decoded(ordered):
+            for some in decoded_spans(ordered):
                 spans += some
                 yield b""
             count = len(spans) + len(frozen)
-            merged = row_chunks(count, lambda: merge(spans, _spans(frozen), key=START))
+            merged = row_chunks(count, lambda: merge(spans, spans_of(frozen), key=START))
             yield from merged.inline(merged.parts)
 
         def canonical(_: Sequence[bytes]) -> Iterator[bytes]:
             whole = frozen.copy()
-            for spans in _decoded(ordered):
+            for spans in decoded_spans(ordered):
                 whole.add(map(span_row, spans))
                 yield b""
             yield cbor2.dumps((len(whole), whole.digest))
 
-        values = [ordered, frozen.encoded(_spans)] if loose or frozen else []
+        values = [ordered, frozen.encoded(spans_of)] if loose or frozen else []
         return replace(combine(values, inline), canonical=canonical)
-
-    def restore(
-        self,
-        stored: Chunks | Iterable[Any],
-        add: Callable[[int, Span], None],
-        restored: Callable[[int, int, int], None],
-    ) -> Steps:
-        """Load the result of `encoded` in offset order, calling `restored(key, start, stop)` after each span.
-
-        Spans that were not compressed go to `add(key, span)`.
-        """
-        if isinstance(stored, Chunks):
-            if not stored.parts:
-                return
-            stored, packed = separate(stored)
-            yield from self.rows.restore(packed)
-        spans = chain.from_iterable(_decoded(stored))
-        ascending: Iterator[Span | tuple[int, int]]
-        ascending = merge(spans, map(bounds, self.rows.copy()), key=START)
-        for some in batches(ascending):
-            for each in some:
-                start, stop = each[:2]
-                key = self._key_of[start]
-                if isinstance(each, Span):
-                    add(key, each)
-                else:
-                    self.starts.add(key, start)
-                restored(key, start, stop)
-            self.flush()
-            yield

@@ -8,18 +8,16 @@ read as 0, and searches skip them at no cost. The others before them move from t
 
 import re
 from array import array
-from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from functools import cache
-from itertools import accumulate, compress, groupby, repeat
-from operator import ne
+from itertools import accumulate, groupby
 from typing import Any, Final, Literal
 
+from raftq.queue.ordering.scan_budget import ScanBudget
 from raftq.queue.ordering.sparse_values import Run, SparseValues
 from raftq.queue.structures import chunks
 from raftq.queue.structures.chunks import Chunks, Steps
 from raftq.queue.structures.deferred import Deferred, array_chunks, byte_chunks, read_bytes
-from raftq.queue.structures.offset_index import OffsetIndex
 from raftq.queue.structures.ranges import RangeSet
 from raftq.queue.structures.spans import Span, SpanFields, as_spans, joined
 
@@ -160,21 +158,6 @@ class Column:
         kept = next((low for _, _, low, _ in self._stored(start, stop)), stop - 1)
         return kept - (kept - start) % step
 
-    def new_index(self) -> OffsetIndex:
-        """An empty index of offsets by their values, which must not be negative."""
-        return OffsetIndex(self.__getitem__, self._search)
-
-    def _search(self, offsets: "array[int]", value: int, offset: int) -> int:
-        if self._sparse:
-            return bisect_left(offsets, (value, offset), key=lambda each: (self.get(each), each))
-        values, base = self._values, self._base
-        at = bisect_left(offsets, value, key=lambda each: values[each - base])
-        if at == len(offsets) or offsets[at] >= offset or values[offsets[at] - base] != value:
-            return at
-        return bisect_left(
-            offsets, (value, offset), at, key=lambda each: (values[each - base], each)
-        )
-
     def last_with(self, value: int, stop: int, most: int) -> list[int]:
         """The last `most` offsets below `stop` that have this value, descending."""
         size, wanted = self._values.itemsize, array(self._values.typecode, (value,)).tobytes()
@@ -304,16 +287,6 @@ class Column:
                 found.append((begin, end, value))
         return found
 
-    def new_spans(self, start: int, stop: int) -> Iterator[tuple[int, Span]]:
-        """The value and span of each run of messages that were never delivered, without a Python call for each."""
-        if start >= stop:
-            return iter(())
-        values = self.values(start, stop)
-        begins = [True, *map(ne, values, values[1:])]
-        edges = [*compress(range(start, stop), begins), stop]
-        spans = as_spans(zip(edges, edges[1:], repeat(0), repeat(0), repeat(())))
-        return zip(compress(values, begins), spans, strict=True)
-
     def count(self, value: int, start: int, stop: int) -> int:
         """The number of messages in [start, stop) with this value. For byte columns only."""
         if start >= self._dense:
@@ -369,7 +342,7 @@ class Column:
 class Traits:
     """The columns of one partition; None for those that its ordering does not use."""
 
-    __slots__ = ("is_stepped", "keys", "levels", "times")
+    __slots__ = ("is_stepped", "keys", "levels", "scan_budget", "times")
 
     def __init__(self, *, keys: bool, levels: bool, times: bool) -> None:
         self.keys = Column("Q") if keys else None
@@ -380,6 +353,8 @@ class Traits:
         """Producer timestamps."""
         self.is_stepped = False
         """Whether feature level 3 is active, for the ready queues; derived."""
+        self.scan_budget: ScanBudget | None = None
+        """The group's budget, from feature level 8; derived."""
 
     @property
     def size(self) -> int:

@@ -8,10 +8,11 @@ from copy import copy
 from raftq.queue.ordering.traits import Column
 from raftq.queue.structures.chunks import Chunks
 from raftq.queue.structures.deferred import row_chunks
+from raftq.queue.structures.offset_index import OffsetIndex
 from raftq.queue.structures.ranges import RangeSet
 
 LOOSE_TURNS = 16_384
-"""More keys than this are kept in arrays, which are slower but take 16 bytes a key."""
+"""More keys than this are kept in arrays, which are slower but take 24 bytes a key."""
 
 
 class Turns:
@@ -23,7 +24,7 @@ class Turns:
         self._first = OrderedDict[int, None]()
         self._key_at = Column("Q")
         """The keys behind `_first`, by the number of their turn."""
-        self._numbers = self._key_at.new_index()
+        self._numbers = OffsetIndex()
         self._later = RangeSet()
         """The same numbers, ascending."""
         self._next = 0

@@ -24,6 +24,7 @@ from raftq.queue.commands.leases import SettleLeases, TakeLeases
 from raftq.queue.commands.reader import Command, decode
 from raftq.queue.commands.removal import ForgetKeys, RemoveMessages
 from raftq.queue.consuming.session_commands import REQUEUE_WORK
+from raftq.queue.ordering.scan_budget import SCAN_WORK
 from raftq.queue.state.group import State
 from raftq.queue.structures.spans import ROWS_PER_SPAN
 
@@ -35,6 +36,8 @@ _DELIVERED_RANGE_MICROS: Final = 8
 _DELIVERED_PRIORITY_MICROS: Final = 1
 _LISTED_MICROS: Final = 1
 """Per published message and subscription of a fair queue."""
+_SCANNED_MICROS: Final = 4
+"""Per published message and subscription of a queue with priorities and order by key."""
 _VERSION_MICROS: Final = 2
 """Per published message of a queue with `index_keys`, and per forgotten key."""
 _REMOVED_RANGE_MICROS: Final = 15
@@ -82,7 +85,12 @@ def publish_micros(state: State, batch: Header) -> int:
     )
     if partition and partition.versions is not None and batch.count > 1:
         listing += _VERSION_MICROS
-    return batch.count * (columns.bit_count() * _OPTION_MICROS + listing)
+    scanned = 0
+    if partition and partition.traits.scan_budget and partition.traits.levels:
+        scanned = min(batch.count * len(partition.subscriptions), SCAN_WORK)
+    return (
+        batch.count * (columns.bit_count() * _OPTION_MICROS + listing) + scanned * _SCANNED_MICROS
+    )
 
 
 def command_micros(state: State, header: bytes, command: Command | None) -> int:

@@ -33,6 +33,7 @@ from raftq.queue.effects import Effect, Result
 from raftq.queue.producing import delivery_options, filtering, header_options, overflow
 from raftq.queue.replies import Published
 from raftq.queue.state.group import State
+from raftq.queue.state.key_scans import continue_scans
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import Producer
 from raftq.queue.structures.message_bytes import THINNED_MARKS
@@ -139,6 +140,8 @@ def publish(state: State, meta: Meta, stamp_header: bytes, body: Buffer) -> Resu
         effects = (*effects, *overflow.make_room(state, partition, now, excess))
     if is_filtered:
         filtering.tidy(partition, base_offset)
+    if partition.traits.scan_budget is not None:
+        continue_scans(partition)  # So that a small send needs no tick.
     return Applied(Published(base_offset, count, False, repeated), effects)
 
 

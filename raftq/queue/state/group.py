@@ -19,11 +19,13 @@ from raftq.ids import Index, QueueId, SessionId
 from raftq.ids import Partition as PartitionNumber
 from raftq.limits import MAX_PARTITIONS, MAX_UNNAMED_PRODUCERS, SESSION_EXPIRES_MICROS
 from raftq.machine import NO_LEAD, Passing
+from raftq.queue.config import BY_KEY
 from raftq.queue.journal import Change
 from raftq.queue.ordering.by_time import ByTime
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.state.activity import Activity
 from raftq.queue.state.in_flight import InFlight
+from raftq.queue.state.key_scans import KeyScans
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import Producer, idle_us
 from raftq.queue.state.sessions import Session
@@ -130,6 +132,7 @@ class State:
         "queues",
         "requeueing",
         "rows_checked",
+        "scans",
         "session_holdings",
         "session_order",
         "sessions",
@@ -150,6 +153,7 @@ class State:
         self.queues: dict[int, list[Partition]] = {}
         """Each queue's partitions, sorted by number; derived."""
         self.activity = Activity()
+        self.scans = KeyScans(self.partitions)
         self.sessions: dict[int, Session] = {}
         self.guests: dict[tuple[int, int], dict[int, Session]] = {}
         """The guest sessions, by the origin and id of the session that they stand for; derived."""
@@ -201,6 +205,8 @@ class State:
         item.digest = b""
         if type(item) is Partition:
             item.saved = b""
+            if item.traits.keys is not None:
+                self.scans.note_change(item)
             if item.is_untouched:
                 item.is_untouched = False
                 item.unshare()
@@ -234,6 +240,7 @@ class State:
         self.activity.add(key, partition)
         partition.saved, partition.journal = b"", self.journal
         partition.traits.is_stepped = self.has(levels.BACKLOGS_IN_STEPS)
+        self.watch_scans(partition)
         if self.shared.has_had_erasure:
             partition.is_opted_in = True
         insort(self.queues.setdefault(partition.queue, []), partition, key=_number)
@@ -267,6 +274,7 @@ class State:
         self.touch(self.shared)
         del self.partitions[partition.queue, partition.number]
         self.activity.remove(partition)
+        self.scans.forget(partition)
         self._count_all(partition, -1)
         siblings = self.queues[partition.queue]
         siblings.remove(partition)
@@ -499,6 +507,17 @@ class State:
         if is_unsorted(subscription):
             where = (partition.queue, partition.number, subscription.name)
             self.deadlines.push(Deadline(0, UNSORTED, 0, *where))
+
+    def watch_scans(self, partition: Partition) -> None:
+        """Make a partition that is ordered by key scan by the rules of the active feature level."""
+        if partition.config.ordering == BY_KEY:
+            has_budget = self.has(levels.FULL_KEY_SCANS)
+            partition.traits.scan_budget = self.scans.budget if has_budget else None
+            self.scans.note_change(partition)
+
+    def has_pending_scan(self) -> bool:
+        """Whether a tick is due to continue a scan."""
+        return self.has(levels.FULL_KEY_SCANS) and any(self.scans.pending())
 
     def watch_folding(self, partition: Partition) -> None:
         """Schedule the next step of folding, if there is one."""

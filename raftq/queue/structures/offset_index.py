@@ -1,71 +1,129 @@
-"""A sorted set of offsets that takes 8 bytes for each. It is derived, so snapshots do not share it."""
+"""Sorted sets of offsets in blocks of arrays. They are derived, so snapshots do not share them."""
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable
 
-BLOCK_OFFSETS = 128
+BLOCK_OFFSETS = 256
 """A block of twice this many is split."""
 
-Search = Callable[["array[int]", int, int], int]
-"""(block, value, offset) to the number of the block's offsets that sort before that pair."""
 
+class OffsetSet:
+    """Ascending offsets, at 8 bytes for each."""
 
-def _by_offset(block: "array[int]", _value: int, offset: int) -> int:
-    return bisect_left(block, offset)
+    __slots__ = ("_blocks", "_bounds", "size")
 
-
-class OffsetIndex:
-    """Offsets in the order of (value, offset). Values are looked up, so a member's must stay readable."""
-
-    __slots__ = ("_blocks", "_bounds", "_search", "_value_of", "size")
-
-    def __init__(
-        self, value_of: Callable[[int], int] = lambda _: 0, search: Search = _by_offset
-    ) -> None:
-        self._value_of, self._search = value_of, search
+    def __init__(self) -> None:
         self._blocks = [array("Q")]
         """Only a sole block can be empty."""
         self._bounds: list[int] = []
-        """Pairs from bound n on, as value << 64 | offset, belong after block n."""
+        """Offsets from bound n on belong after block n."""
         self.size = 0
 
-    def add(self, value: int, offset: int) -> None:
+    def add(self, offset: int) -> None:
         """Add the offset, unless it is a member."""
-        number = bisect_right(self._bounds, value << 64 | offset)
+        number = bisect_right(self._bounds, offset)
         block = self._blocks[number]
-        at = self._search(block, value, offset)
-        if at < len(block) and block[at] == offset:
-            return
-        block.insert(at, offset)
+        if not block or block[-1] < offset:
+            block.append(offset)
+        else:
+            at = bisect_left(block, offset)
+            if block[at] == offset:
+                return
+            block.insert(at, offset)
         self.size += 1
         if len(block) >= 2 * BLOCK_OFFSETS:
-            middle = block[BLOCK_OFFSETS]
-            self._blocks[number : number + 1] = block[:BLOCK_OFFSETS], block[BLOCK_OFFSETS:]
-            self._bounds.insert(number, self._value_of(middle) << 64 | middle)
+            self._bounds.insert(number, block[BLOCK_OFFSETS])
+            _split(self._blocks, number)
 
-    def discard(self, value: int, offset: int) -> bool:
-        """Remove the offset, and return whether it was a member."""
-        number = bisect_right(self._bounds, value << 64 | offset)
+    def discard(self, offset: int) -> None:
+        """Remove the offset, if it is a member."""
+        number = bisect_right(self._bounds, offset)
         block = self._blocks[number]
-        at = self._search(block, value, offset)
-        if at == len(block) or block[at] != offset:
-            return False
+        if not block or block[-1] < offset:
+            return
+        at = 0 if block[0] == offset else bisect_left(block, offset)
+        if block[at] != offset:
+            return
         del block[at]
         self.size -= 1
         if not block and self._bounds:
-            del self._blocks[number], self._bounds[max(number - 1, 0)]
+            del self._blocks[number]
+            del self._bounds[max(number - 1, 0)]
+
+    def first(self) -> int:
+        """The lowest member. The set must not be empty."""
+        return self._blocks[0][0]
+
+
+class OffsetIndex:
+    """Pairs of a key and an offset, ascending, at 16 bytes for each."""
+
+    __slots__ = ("_bounds", "_keys", "_offsets", "size")
+
+    def __init__(self) -> None:
+        self._keys = [array("Q")]
+        self._offsets = [array("Q")]
+        """The two halves of each block. Only a sole block can be empty."""
+        self._bounds: list[int] = []
+        """Pairs from bound n on, as key << 64 | offset, belong after block n."""
+        self.size = 0
+
+    def _find(self, key: int, offset: int) -> tuple[int, int]:
+        """The block that the pair belongs to, and its position there."""
+        number = bisect_right(self._bounds, key << 64 | offset)
+        keys = self._keys[number]
+        offsets = self._offsets[number]
+        at = bisect_left(keys, key)
+        if at < len(keys) and keys[at] == key and offsets[at] < offset:
+            at = bisect_left(offsets, offset, at, bisect_right(keys, key, at))
+        return number, at
+
+    def add(self, key: int, offset: int) -> bool:
+        """Add the pair unless it is a member, and return whether it is the first of its key."""
+        number, at = self._find(key, offset)
+        keys = self._keys[number]
+        offsets = self._offsets[number]
+        if at == len(offsets) or offsets[at] != offset:
+            keys.insert(at, key)
+            offsets.insert(at, offset)
+            self.size += 1
+        if len(keys) >= 2 * BLOCK_OFFSETS:
+            self._bounds.insert(number, keys[BLOCK_OFFSETS] << 64 | offsets[BLOCK_OFFSETS])
+            _split(self._keys, number)
+            _split(self._offsets, number)
+        if at:
+            return keys[at - 1] != key
+        return not number or self._keys[number - 1][-1] != key
+
+    def discard(self, key: int, offset: int) -> bool:
+        """Remove the pair, and return whether it was a member."""
+        number, at = self._find(key, offset)
+        offsets = self._offsets[number]
+        if at == len(offsets) or offsets[at] != offset:
+            return False
+        del offsets[at]
+        del self._keys[number][at]
+        self.size -= 1
+        if not offsets and self._bounds:
+            del self._keys[number]
+            del self._offsets[number]
+            del self._bounds[max(number - 1, 0)]
         return True
 
-    def first(self, value: int) -> int | None:
-        """The lowest member with this value."""
+    def first(self, key: int) -> int | None:
+        """The lowest offset with this key."""
         if not self.size:
             return None
-        number = bisect_right(self._bounds, value << 64)
-        block = self._blocks[number]
-        at = self._search(block, value, 0)
-        if at == len(block):
+        number = bisect_right(self._bounds, key << 64)
+        at = bisect_left(self._keys[number], key)
+        if at == len(self._keys[number]):
             if number == len(self._bounds):
                 return None
-            block, at = self._blocks[number + 1], 0
-        return block[at] if self._value_of(block[at]) == value else None
+            number += 1
+            at = 0
+        return self._offsets[number][at] if self._keys[number][at] == key else None
+
+
+def _split(blocks: "list[array[int]]", number: int) -> None:
+    block = blocks[number]
+    blocks[number : number + 1] = block[:BLOCK_OFFSETS], block[BLOCK_OFFSETS:]

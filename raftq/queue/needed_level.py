@@ -1,0 +1,15 @@
+"""The rules that a group activates without a request, because it would deliver wrongly without them.
+
+Only leaders ask, so these conditions can change without a feature level. They must be narrow, since
+older tools cannot replay the log afterwards, and cheap, since they are tested after every entry.
+"""
+
+from raftq import levels
+from raftq.queue.state.group import State
+
+
+def needed_rule(state: State) -> levels.Rule | None:
+    """A rule that the group's queues need, and that is not active."""
+    if not state.has(levels.FULL_KEY_SCANS) and state.scans.is_window_too_small():
+        return levels.FULL_KEY_SCANS
+    return None

@@ -1,0 +1,247 @@
+"""A subscription's scanned messages, in one FIFO for each key.
+
+A span is either *loose*, which is an object, or *stored* in compressed rows. A key's FIFO is both parts merged by
+offset, and a stored span is loaded just before its delivery.
+
+Replicas can differ in which part has a span, so no decision or digest may depend on that.
+"""
+
+from bisect import insort
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from heapq import merge
+from itertools import chain, islice, repeat
+from typing import Any, Final
+
+from raftq.queue.ordering.key_runs import KeyRuns
+from raftq.queue.ordering.ready_queue import OFFSETS_END
+from raftq.queue.ordering.stored_fifos import StoredFifos, decoded_spans, has_past, spans_of
+from raftq.queue.ordering.traits import Column
+from raftq.queue.structures.chunks import Chunks, Steps, batches
+from raftq.queue.structures.combined import separate
+from raftq.queue.structures.ranges import RangeSet
+from raftq.queue.structures.spans import ROWS_PER_SPAN, Span, as_spans, cut, joined
+
+LOOSE_MESSAGES = 2_048
+"""The requeued or redriven messages that are kept loose."""
+LOOSE_MAX = 131_072
+"""From this many loose messages on, only the span that is being delivered is loaded."""
+_LOADED_TOGETHER: Final = 64
+_LOOSE_BYTES: Final = 16
+"""Roughly the size of a loose message in a snapshot."""
+
+
+class KeyFifos:
+    """Disjoint spans by key and offset, whether or not they are due."""
+
+    __slots__ = ("_key_of", "_loose", "_loose_tried", "_scheduled", "_stored", "due", "messages")
+
+    def __init__(self, key_of: Column, scheduled: RangeSet) -> None:
+        self._key_of = key_of
+        self._scheduled = scheduled
+        self._loose: dict[int, list[Span]] = {}
+        """By key: ascending and never empty."""
+        self._loose_tried = 0
+        """The loose messages that have been delivered before."""
+        self._stored = StoredFifos(key_of)
+        self.due = RangeSet()
+        """Its messages that are not scheduled. The owner updates this when the schedule changes."""
+        self.messages = 0
+
+    @property
+    def loose_messages(self) -> int:
+        return self.messages - self._stored.rows.messages
+
+    @property
+    def stored_bytes(self) -> int:
+        """Roughly its size in a snapshot, without the rows of new messages.
+
+        Counting those would make a group refuse sends that it accepted while it did not scan them.
+        """
+        return self._stored.past_bytes + _LOOSE_BYTES * self.loose_messages
+
+    @property
+    def encoding_cost(self) -> int:
+        """Roughly the work of `encoded`, in spans. It is 0 only if there are none."""
+        return self.loose_messages + (len(self._stored.rows) + ROWS_PER_SPAN - 1) // ROWS_PER_SPAN
+
+    # --- Reading ------------------------------------------------------------------------------
+
+    def first(self, key: int) -> int | None:
+        """The first offset in the key's FIFO."""
+        loose = self._loose.get(key)
+        starts = self._stored.starts
+        stored = starts.first(key) if starts.size else None
+        if loose and (stored is None or loose[0].start < stored):
+            return loose[0].start
+        return stored
+
+    def firsts(self, keys: list[int]) -> list[tuple[int, int]]:
+        """The key and `first` of each of `keys` that has a FIFO, in any order."""
+        if not self._stored.starts.size:
+            return [(key, self._loose[key][0].start) for key in self._loose.keys() & keys]
+        found = [(key, self.first(key)) for key in set(keys)]
+        return [(key, first) for key, first in found if first is not None]
+
+    def keys_among(self, keys: list[int]) -> set[int]:
+        """Those of `keys` that have a FIFO."""
+        found = self._loose.keys() & keys if self._loose else set()
+        starts = self._stored.starts
+        if starts.size:
+            found.update([key for key in set(keys) if starts.first(key) is not None])
+        return found
+
+    def lowest(self) -> int | None:
+        """The lowest offset of any key."""
+        heads = [fifo[0] for fifo in self._loose.values()]
+        heads += islice(self._stored.overlapping(0, OFFSETS_END), 1)
+        return min(heads).start if heads else None
+
+    def spans(self) -> Iterator[Span]:
+        """All spans, in any order."""
+        return chain(*self._loose.values(), self._stored.overlapping(0, OFFSETS_END))
+
+    def with_past(self, start: int, stop: int) -> Iterator[Span]:
+        """The spans with a past that overlap a range of the key column, in any order."""
+        fifos: Iterable[list[Span]] = self._loose.values()
+        if stop - start < len(self._loose):
+            keys = dict.fromkeys(self._key_of.values(start, stop))
+            fifos = [self._loose[key] for key in keys if key in self._loose]
+        for span in filter(has_past, chain.from_iterable(fifos)):
+            if span.start < stop and start < span.stop:
+                yield span
+        yield from self._stored.with_past(start, stop)
+
+    # --- Removing -----------------------------------------------------------------------------
+
+    def head(self, key: int, start: int, follows_soon: Callable[[int, int], bool]) -> Span:
+        """The key's first span, which begins at `start`.
+
+        If it is stored, the next few for which `follows_soon(start, their start)` holds are loaded with it.
+        """
+        loose = self._loose.get(key)
+        if loose and loose[0].start == start:
+            return loose[0]
+        has_room = self._loose_tried < 2 * LOOSE_MESSAGES and self.loose_messages < LOOSE_MAX
+        most = _LOADED_TOGETHER if has_room else 1
+        for its_key, span in self._stored.take(start, most, partial(follows_soon, start)):
+            self._add_loose(its_key, span)
+        return self._loose[key][0]
+
+    def cut_head(self, key: int, stop: int) -> int:
+        """Remove the due messages below `stop` from the span that `head` returned. Returns their start."""
+        fifo = self._loose[key]
+        head = fifo[0]
+        if stop < head.stop:
+            fifo[0] = head._replace(start=stop)
+        elif len(fifo) > 1:
+            del fifo[0]
+        else:
+            del self._loose[key]
+        start = head.start
+        if head.delivery_count:
+            self._loose_tried -= stop - start
+        self.messages -= stop - start
+        self.due.remove(start, stop)
+        return start
+
+    def cut(self, start: int, stop: int, keys: Iterable[int]) -> list[Span]:
+        """Remove and return the messages in [start, stop), in any order. `keys` includes all of theirs."""
+        found: list[Span] = []
+        for key in keys:
+            if fifo := self._loose.get(key):
+                found += cut(fifo, start, stop)
+                if not fifo:
+                    del self._loose[key]
+        self._loose_tried -= sum([span.stop - span.start for span in found if span.delivery_count])
+        if self._stored.starts.size:
+            found += self._stored.cut(start, stop)
+        self.messages -= sum([span.stop - span.start for span in found])
+        self.due.take(start, stop)
+        return found
+
+    # --- Adding -------------------------------------------------------------------------------
+
+    def append(self, runs: KeyRuns, *, stores: bool) -> list[tuple[int, int]]:
+        """Add new messages that follow all others. Returns the key and start of each FIFO that they begin."""
+        spans = as_spans(zip(runs.starts, runs.stops, repeat(0), repeat(0), repeat(())))
+        for part in joined(spans):
+            self._count(*part)
+        loose = self._loose
+        if stores:
+            firsts = self._stored.add_new(runs)
+            added = zip(runs.keys, runs.starts, firsts, strict=True)
+            return [(key, start) for key, start, is_first in added if is_first and key not in loose]
+        begun = []
+        starts = self._stored.starts
+        for key, span in zip(runs.keys, spans, strict=True):
+            if key in loose:
+                loose[key].append(span)
+                continue
+            loose[key] = [span]
+            if not starts.size or starts.first(key) is None:
+                begun.append((key, span.start))
+        return begun
+
+    def insert(self, key: int, span: Span) -> None:
+        """Add a span anywhere in its FIFO. Call `flush` before any other method but `first`."""
+        self._place(key, span, most_new=LOOSE_MESSAGES)
+        self._count(span.start, span.stop)
+
+    def flush(self) -> None:
+        self._stored.flush()
+
+    def _count(self, start: int, stop: int) -> None:
+        self.messages += stop - start
+        if not self._scheduled.overlaps(start, stop):
+            self.due.add(start, stop)
+        elif stop - start > 1:
+            for part in self._scheduled.missing(start, stop):
+                self.due.add(*part)
+
+    def _place(self, key: int, span: Span, *, most_new: int) -> None:
+        """Keep a span loose if there is room. One that was never delivered has room below `most_new`."""
+        if span.delivery_count:
+            has_room = self._loose_tried < LOOSE_MESSAGES
+        else:
+            has_room = self.loose_messages < most_new
+        if has_room:
+            self._add_loose(key, span)
+        else:
+            self._stored.add(key, span)
+
+    def _add_loose(self, key: int, span: Span) -> None:
+        insort(self._loose.setdefault(key, []), span)
+        if span.delivery_count:
+            self._loose_tried += span.stop - span.start
+
+    # --- Snapshots ----------------------------------------------------------------------------
+
+    def encoded(self, more: list[Span]) -> Chunks:
+        """Its spans, and `more` as if they were among them."""
+        return self._stored.encoded([*chain.from_iterable(self._loose.values()), *more])
+
+    def restore(self, encoded: Chunks | Iterable[Any], begun: Callable[[int, int], None]) -> Steps:
+        """Load the result of `encoded`. Calls `begun(key, start)` for each FIFO, in offset order."""
+        stored = self._stored
+        if isinstance(encoded, Chunks):
+            if not encoded.parts:
+                return
+            encoded, packed = separate(encoded)
+            yield from stored.rows.restore(packed)
+        outside_rows = zip(chain.from_iterable(decoded_spans(encoded)), repeat(False))
+        in_rows = zip(spans_of(stored.rows.copy()), repeat(True))
+        for some in batches(merge(outside_rows, in_rows)):
+            for span, has_row in some:
+                key = self._key_of[span.start]
+                if has_row:
+                    is_first = stored.index(key, span) and key not in self._loose
+                else:
+                    is_first = self.first(key) is None
+                    self._place(key, span, most_new=LOOSE_MAX)
+                if is_first:
+                    begun(key, span.start)
+            for part in joined([span for span, _ in some]):
+                self._count(*part)
+            stored.flush()
+            yield

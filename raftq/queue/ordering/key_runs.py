@@ -1,0 +1,44 @@
+"""Splits new messages into runs of one key, without a Python call for each."""
+
+from itertools import chain, compress, starmap
+from operator import ne
+from typing import NamedTuple
+
+from raftq.queue.ordering.traits import Column
+
+
+class KeyRuns(NamedTuple):
+    """Ascending runs of adjacent messages with one key, as three columns."""
+
+    keys: list[int]
+    starts: list[int]
+    stops: list[int]
+
+
+def key_runs(key_of: Column, ranges: list[tuple[int, int]]) -> KeyRuns:
+    """The runs in ascending ranges. They must be near each other, since the keys between them are read too."""
+    if not ranges:
+        return KeyRuns([], [], [])
+    first, _ = ranges[0]
+    _, end = ranges[-1]
+    keys = key_of.values(first, end)
+    if len(ranges) == 1:
+        begins_run = [True, *map(ne, keys, keys[1:])]
+        starts = list(compress(range(first, end), begins_run))
+        return KeyRuns(list(compress(keys, begins_run)), starts, [*starts[1:], end])
+    runs = KeyRuns([], [], [])
+    for offset in chain.from_iterable(starmap(range, ranges)):
+        key = keys[offset - first]
+        if runs.keys and runs.keys[-1] == key and runs.stops[-1] == offset:
+            runs.stops[-1] = offset + 1
+        else:
+            runs.keys.append(key)
+            runs.starts.append(offset)
+            runs.stops.append(offset + 1)
+    return runs
+
+
+def count_runs(key_of: Column, start: int, stop: int) -> int:
+    """The number of runs in a range that is not empty."""
+    keys = key_of.values(start, stop)
+    return 1 + sum(map(ne, keys, keys[1:]))

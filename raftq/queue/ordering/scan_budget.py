@@ -1,0 +1,20 @@
+"""Bounds how far one command scans the queues that are ordered by key, from feature level 8."""
+
+from dataclasses import dataclass
+
+SCAN_WORK = 1_024
+"""The work that each command starts with. One unit adds a run of one key to its FIFO."""
+
+
+@dataclass(slots=True)
+class ScanBudget:
+    """The work that the current command has left.
+
+    A group's queues share it, or a command for many partitions or receives would stall the group.
+    """
+
+    left: int = 0
+
+    def refill(self) -> None:
+        """Begin a command. Nothing is carried over, because snapshots do not store the budget."""
+        self.left = SCAN_WORK
