@@ -1,7 +1,8 @@
 """Reports failed jobs to Sentry: `Jobs(middleware=[raftq.contrib.sentry.report])`.
 
 The application calls `sentry_sdk.init` itself. No middleware sees a killed process or a malformed
-call, so importing this module also subscribes to the failures that the process's workers log.
+call, so importing this module also subscribes to the failures that the process's workers log. It
+also makes the jobs that this process enqueues carry its trace.
 """
 
 import atexit
@@ -11,8 +12,9 @@ from typing import TYPE_CHECKING, Final
 
 from raftq.calls.format import MalformedTask, call_id, decode
 from raftq.client.message import BaseMessage
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.context import Retry, current
+from raftq.jobs.core import trace_headers
 from raftq.worker.failures import JobLabel, trackers
 from raftq.worker.jobs import Postponed
 from raftq.worker.logs import FIELDS
@@ -32,6 +34,14 @@ __all__ = ["report"]
 _REPORTED: Final = "_raftq_reported"
 """An attribute of an exception: the delivery for which it was last reported."""
 
+_TRACE_HEADER: Final = "sentry-trace"
+_BAGGAGE_HEADER: Final = "sentry-baggage"
+"""OpenTelemetry has the header `baggage`."""
+_BAGGAGE_LENGTH_MAX: Final = 8_192
+
+_has_event: Final[dict[BaseMessage, bool]] = {}
+"""By running job. One that outlasts its time limit is reported then, and may still raise later."""
+
 
 class report:  # noqa: N801 - it is used like a function, as `contextlib.suppress` is.
     """A middleware that gives each job a Sentry scope of its own, and reports its failure.
@@ -45,16 +55,20 @@ class report:  # noqa: N801 - it is used like a function, as `contextlib.suppres
 
     def __init__(self, message: BaseMessage) -> None:
         self._message = message
-        self._scope = _own_scope(_tags_of_running(message))
+        self._scope = _own_scope(message, _tags_of_running(message))
 
     def __enter__(self) -> None:
         self._scope.__enter__()
+        _has_event[self._message] = False
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         try:
             if isinstance(error, Exception) and not isinstance(error, Postponed | Retry):
                 _capture(error, self._message)
+            elif error is not None and _has_event.get(self._message):
+                vars(error)[_REPORTED] = id(self._message)
         finally:
+            _has_event.pop(self._message, None)
             self._scope.__exit__(None, None, None)
 
     async def __aenter__(self) -> None:
@@ -83,11 +97,33 @@ def _tags(label: JobLabel) -> dict[str, str]:
     return tags
 
 
+def _outgoing_trace() -> dict[str, str]:
+    """Return the headers that let a worker continue the current trace."""
+    trace = sentry_sdk.get_traceparent() if sentry_sdk.get_client().is_active() else None
+    if trace is None:
+        return {}
+    headers = {_TRACE_HEADER: trace}
+    baggage = sentry_sdk.get_baggage()
+    # It can come from a request, which must not make an enqueue fail.
+    if baggage and len(baggage) <= _BAGGAGE_LENGTH_MAX:
+        headers[_BAGGAGE_HEADER] = baggage
+    return headers
+
+
+def _continue_trace(message: BaseMessage) -> None:
+    with suppress(RaftqError):  # The headers are malformed.
+        trace = message.headers.get(_TRACE_HEADER)
+        baggage = message.headers.get(_BAGGAGE_HEADER, "")
+        if isinstance(trace, str) and isinstance(baggage, str):
+            sentry_sdk.continue_trace({"sentry-trace": trace, "baggage": baggage})
+
+
 @contextmanager
-def _own_scope(tags: dict[str, str]) -> Iterator[None]:
+def _own_scope(message: BaseMessage, tags: dict[str, str]) -> Iterator[None]:
     with sentry_sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()
         scope.set_new_propagation_context()
+        _continue_trace(message)
         scope.set_tags(tags)
         name = tags.get("task") or tags["queue"]
         sentry_sdk.get_current_scope().set_transaction_name(name, source="task")
@@ -96,14 +132,31 @@ def _own_scope(tags: dict[str, str]) -> Iterator[None]:
 
 def _capture(error: BaseException, message: BaseMessage) -> None:
     vars(error)[_REPORTED] = id(message)
+    if _has_event.get(message):
+        return
+    if message in _has_event:
+        _has_event[message] = True
     # Without a traceback, Sentry would group the crashes of all tasks as one issue.
     by_task = ["{{ transaction }}", type(error).__name__]
-    sentry_sdk.capture_exception(error, fingerprint=None if error.__traceback__ else by_task)
+    with sentry_sdk.new_scope() as scope:
+        scope.add_event_processor(_mark_unhandled)
+        scope.capture_exception(error, fingerprint=None if error.__traceback__ else by_task)
+
+
+def _mark_unhandled(event: "Event", _hint: "Hint") -> "Event":
+    """Mark the error as the SDK does for other task queues, so that the same alerts apply."""
+    for value in event.get("exception", {}).get("values", ()):
+        mechanism = value["mechanism"] = {**(value.get("mechanism") or {}), "handled": False}
+        if mechanism.get("type") != "chained":
+            mechanism["type"] = "raftq"
+    return event
 
 
 def _report_unseen(label: JobLabel, error: BaseException) -> None:
-    if vars(error).get(_REPORTED) != id(label.message):
-        with _own_scope(_tags(label)):
+    """Report an error unless the middleware has reported it, or the one that it replaces."""
+    related = error, error.__cause__, error.__context__
+    if all(getattr(each, _REPORTED, None) != id(label.message) for each in related):
+        with _own_scope(label.message, _tags(label)):
             _capture(error, label.message)
 
 
@@ -121,6 +174,7 @@ def _flush_unless_sdk_does() -> None:
         sentry_sdk.flush()
 
 
+trace_headers.sources.append(_outgoing_trace)
 trackers.append(_report_unseen)
 add_global_event_processor(_drop_repeat)
 atexit.register(_flush_unless_sdk_does)

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from datetime import tzinfo
 from importlib import import_module
 from typing import Any, Final, NamedTuple, ParamSpec, Protocol, TypeVar, Unpack, overload
+from uuid import UUID
 
 from raftq.client.api import ClientOptions
 from raftq.client.encryption import KEYS_VARIABLE, read_keys
@@ -40,7 +41,7 @@ from raftq.worker.loading import is_async
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
-Template = str | bytes | Callable[..., str | bytes | int | None]
+Template = str | bytes | Callable[..., str | bytes | int | UUID | None]
 Errors = type[BaseException] | tuple[type[BaseException], ...]
 
 _CONNECTION: Final = frozenset({"url", *ClientOptions.__annotations__})
@@ -216,13 +217,15 @@ class Jobs:
             key: Jobs with the same key run one at a time, in order. It is a format string over the
                 arguments, such as "order-{order_id}", or a function that takes them.
             dedup_id: Given like `key`. Only the first call with an id runs within the queue's
-                `dedup_window`, and later ones return the same job.
-            unique: Given like `key`. A waiting job absorbs later calls with its value; a running one does not.
+                `dedup_window`, and later ones return the same job. None is no id.
+            unique: Given like `key`. A waiting job absorbs later calls with its value if its time, priority
+                and key suit them; a running one does not.
             expires: Seconds after a job is due at which it expires, if it is waiting, also for a retry.
             delivery_limit: The number of attempts, up to the queue's. A new queue allows 30.
             backoff: Seconds before the first retry, in place of the queue's 10. It doubles up to 5 minutes.
             reject_on: These exceptions make the job dead at once.
-            on_failure: A task that is enqueued with the same arguments when a worker makes the job dead.
+            on_failure: A task that is enqueued with the same arguments when a worker makes the job dead,
+                or after its last failed attempt before an expiry.
             soft_time_limit: After this many seconds an async task is cancelled, and a plain one gets
                 a `TimeoutError`, for which it needs the worker's main thread.
             max_handling_time: After this many seconds the attempt fails. Only a worker with

@@ -37,7 +37,9 @@ class Batch:
     def add(
         self, task: Task[Arguments, Any], /, *args: Arguments.args, **kwargs: Arguments.kwargs
     ) -> None:
-        """Check and encode a call, without waiting. Later changes to its arguments have no effect.
+        """Check and encode a call. Later changes to its arguments have no effect.
+
+        It waits only if the call seems too large, for at most two seconds, to confirm the limit.
 
         Args:
             task: A task of the same `Jobs`, or the result of its `using`.
@@ -46,6 +48,7 @@ class Batch:
 
         Raises:
             InvalidCall: As for `Task.enqueue`.
+            MessageTooLarge: The call exceeds the `max_message_bytes` of its queue.
             InvalidArgument: It is not such a task, or this is outside the block.
         """
         if not self._is_open:
@@ -54,7 +57,9 @@ class Batch:
             raise InvalidArgument(
                 f"a batch takes a task of its own `Jobs`, and then the arguments, not {shown(task)}"
             )
-        self._calls.append(task._outgoing(args, kwargs))  # noqa: SLF001
+        outgoing = task._outgoing(args, kwargs)  # noqa: SLF001
+        self._backend().check_size(outgoing)
+        self._calls.append(outgoing)
 
     def __enter__(self) -> Self:
         if self._is_used:

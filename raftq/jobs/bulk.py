@@ -2,18 +2,20 @@
 
 Rules:
 1. Calls with one key are stored in their order. A unique call takes several requests, so it is not
-   in the same round as another call of its key.
+   in the same round as another call of its key or its value.
 2. After an error, no more is sent to that queue. A later call could overtake the failed one, and
    during an outage each request would wait for its own timeout.
 """
 
+import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from raftq.errors import RaftqError
+from raftq.jobs.absorbing import originals_in_batch
 from raftq.jobs.core.queues import Outgoing, TaskQueues
-from raftq.jobs.unique import Sent, UniqueSender
+from raftq.jobs.unique import Sent, UniqueSender, rules_of
 from raftq.task_groups import at_most, together
 
 _CALLS_AT_ONCE: Final = 5_000
@@ -42,47 +44,50 @@ class BulkSend:
         """The first error of each queue."""
 
     async def run(self) -> list[Sent | RaftqError]:
-        """Calls with the same unique value share the result of the first."""
-        first_with: dict[str, int] = {}
-        originals = [
-            position if call.unique is None else first_with.setdefault(call.unique, position)
-            for position, call in enumerate(self._calls)
-        ]
+        """Return the result of each call. One that an earlier call absorbs shares its result."""
         by_queue: dict[str, list[int]] = defaultdict(list)
-        for position in dict.fromkeys(originals):
-            by_queue[self._calls[position].queue_name].append(position)
+        for position, call in enumerate(self._calls):
+            by_queue[call.queue_name].append(position)
         await together(self._send_to(name, positions) for name, positions in by_queue.items())
         return [
-            self._results.get(position) or self._errors[self._calls[position].queue_name]
-            for position in originals
+            self._results.get(position) or self._errors[call.queue_name]
+            for position, call in enumerate(self._calls)
         ]
 
     async def _send_to(self, queue_name: str, positions: list[int]) -> None:
         try:
             for position in positions:
                 await self._prepare(self._calls[position])
+            queue = rules_of(await self._queues.summary(queue_name))
         except RaftqError as error:
             self._errors[queue_name] = error
             return
-        for members in self._rounds(positions):
-            if self._calls[members[0]].unique is None:
+        calls = {position: self._calls[position] for position in positions}
+        originals = originals_in_batch(calls, queue, time.time())
+        distinct = list(dict.fromkeys(originals.values()))
+        unique = {each for each in distinct if self._unique.needs_token(self._calls[each], queue)}
+        for members in self._rounds(distinct, unique):
+            if members[0] not in unique:
                 for start in range(0, len(members), _CALLS_AT_ONCE):
                     await self._send_plain(queue_name, members[start : start + _CALLS_AT_ONCE])
             else:
                 sends = (self._send_unique(queue_name, position) for position in members)
                 await at_most(min(_UNIQUE_AT_ONCE, len(members)), sends)
+        for position, original in originals.items():
+            if original in self._results:
+                self._results[position] = self._results[original]
 
-    def _rounds(self, positions: list[int]) -> list[list[int]]:
+    def _rounds(self, positions: list[int], unique: set[int]) -> list[list[int]]:
         """Apply rule 1. Even rounds have plain calls, and odd rounds have unique ones."""
         rounds: dict[int, list[int]] = defaultdict(list)
-        plain_round_of: dict[bytes | None, int] = {}
+        plain_round_of: dict[bytes | str | None, int] = {}
         for position in positions:
             call = self._calls[position]
-            number = plain_round_of.get(call.key, 0)
-            if call.unique is not None:
+            group = call.key or call.unique
+            number = plain_round_of.get(group, 0)
+            if position in unique:
                 number += 1
-                if call.key is not None:
-                    plain_round_of[call.key] = number + 1
+                plain_round_of[group] = number + 1
             rounds[number].append(position)
         return [rounds[number] for number in sorted(rounds)]
 

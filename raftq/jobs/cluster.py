@@ -38,6 +38,8 @@ from raftq.jobs.definitions import Registry
 from raftq.jobs.job import Result
 from raftq.jobs.on_failure import check_failure_size
 from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, latest_outcome, success_of_copy
+from raftq.jobs.renumbering import is_false_duplicate, numbered_members, with_named_id
+from raftq.jobs.sizes import check_call_size
 from raftq.jobs.unique import Sent, UniqueSender
 
 _RETRY_SECONDS: Final = Backoff(first=0.005, limit=0.5)
@@ -231,13 +233,40 @@ class ClusterJobs:
         self._checked_for_results: set[str] = set()
 
     async def send(self, outgoing: Outgoing) -> ClusterJob:
+        return self._track_sent(await self.store(outgoing))
+
+    async def store(self, outgoing: Outgoing) -> Sent:
+        """Send a call whose job nobody follows. Raises: RaftqError."""
         await self._prepare(outgoing)
         if outgoing.unique is not None:
-            return self._track_sent(await self._unique.send(outgoing))
-        return self._track_sent(Sent(outgoing, await self._queues.send(outgoing)))
+            return await self._unique.send(outgoing)
+        return await self._resend_if_renumbered(Sent(outgoing, await self._queues.send(outgoing)))
+
+    async def _resend_if_renumbered(self, sent: Sent) -> Sent:
+        """Send a false duplicate again. One whose original cannot be read stays a duplicate."""
+        outgoing, receipt = sent
+        if not receipt.duplicate or outgoing.unique or not numbered_members(outgoing.call):
+            return sent
+        queue = self._settings.queue(outgoing.queue_name)
+        original = None
+        with suppress(AccessDenied, MalformedTask):
+            stored = await read_stored(
+                self._client, queue, partition=receipt.partition, offset=receipt.offset
+            )
+            original = None if stored is None else decode(stored.message.body)
+        if original is None or not is_false_duplicate(outgoing.call, original, self._tasks):
+            return sent
+        outgoing = with_named_id(outgoing)
+        return Sent(outgoing, await self._queues.send(outgoing))
 
     async def send_many(self, calls: Sequence[Outgoing]) -> list[ClusterJob | RaftqError]:
         results = await BulkSend(calls, self._queues, self._unique, self._prepare).run()
+        for position, result in enumerate(results):
+            if isinstance(result, Sent) and result.receipt.duplicate:
+                try:
+                    results[position] = await self._resend_if_renumbered(result)
+                except RaftqError as error:
+                    results[position] = error
         return [self._track_sent(each) if isinstance(each, Sent) else each for each in results]
 
     async def _prepare(self, outgoing: Outgoing) -> None:
@@ -331,6 +360,22 @@ class ClusterBackend(ClusterJobs):
         self._addresses = parse_url(settings.url).addresses
         self.run_async = thread.run_async
         self.close = thread.close
+
+    def check_size(self, outgoing: Outgoing) -> None:
+        """Ask the cluster only about a call that seems too large: an operator may have raised the limit."""
+        queue_name = outgoing.queue_name
+        known = self._queues.known(queue_name)
+        with suppress(MessageTooLarge):
+            check_call_size(
+                outgoing, known.config if known else self._settings.new_queue(queue_name)
+            )
+            return
+        try:
+            options = self.run(self._queues.current_options(queue_name))
+        except InvalidArgument:  # This thread runs the embedded node, so it cannot wait for it.
+            options = known.config if known else None
+        if options is not None:
+            check_call_size(outgoing, options)
 
     def run(self, work: Coroutine[Any, Any, Result]) -> Result:
         try:

@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from types import NoneType
 from typing import Any, Final
 
@@ -15,14 +15,16 @@ from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.arguments import misfit_before_call
 from raftq.jobs.core.attempts import EXPIRES
-from raftq.jobs.core.binding import result_hint
+from raftq.jobs.core.binding import argument_hints, result_hint
 from raftq.jobs.core.queues import APPLICATION_LABEL, Outgoing
 from raftq.jobs.core.settings import RESULTS_LOG, Settings, has_own_order
 from raftq.jobs.core.startup import TaskSchedule
 from raftq.jobs.core.task_options import Declaration
+from raftq.jobs.core.template_fields import determines
 from raftq.jobs.core.typed_calls import read_arguments, write_arguments
 from raftq.jobs.values.hints import Hint
 from raftq.jobs.values.kinds import TYPED, kind_of
+from raftq.jobs.values.shapes import shape_digest
 from raftq.jobs.values.templates import format_typed
 from raftq.parsing import Duration
 from raftq.worker import Schedule
@@ -122,6 +124,10 @@ class Definition(Declaration):
     def returns(self) -> Hint:
         return result_hint(self.function)
 
+    def types_digest(self, call: Call) -> str:
+        """Return a digest of the types that this version of the task gives the call's arguments."""
+        return _types_digest(self.function, len(call.args), tuple(call.kwargs))
+
     def written(self, call: Call, failed: "Definition | None") -> Call:
         """The call as its message holds it. Raises: InvalidCall unless a worker could make it."""
         if problem := misfit_before_call(self, call, may_lack_arguments=False):
@@ -169,6 +175,8 @@ class Registry:
         self._configured_queues = configured_queues
         self._senders: dict[tuple[str, str], Definition] = {}
         """By queue and name: remote tasks, and those that `using` sends to another queue."""
+        self._given_keys: set[tuple[str, str]] = set()
+        """The queue and name of each task to which `using` has given a key."""
 
     def __iter__(self) -> Iterator[Definition]:
         return iter(list(self._tasks.values()))  # Another thread may be importing a module.
@@ -186,6 +194,27 @@ class Registry:
     def add_sender(self, task: Definition, queue_name: str) -> None:
         """Note that the queue gets calls of the task, so that it is created to suit them."""
         self._senders[queue_name, task.name] = task
+
+    def add_given_key(self, task: Definition, queue_name: str) -> None:
+        """Note that the queue gets calls of the task with keys that it does not declare."""
+        self._given_keys.add((queue_name, task.name))
+
+    def others_with_keys(self, queue_name: str, name: str) -> list[str]:
+        """Return the names of the queue's other tasks whose jobs can have keys."""
+        names = {task.name for task in self._using(queue_name) if task.options.key}
+        names.update(task for queue, task in list(self._given_keys) if queue == queue_name)
+        return sorted(names - {name})
+
+    def has_one_value_per_key(self, queue_name: str, name: str) -> bool:
+        """Whether the task's calls with one key are sure to have one `unique` value."""
+        task = self.sender_of(queue_name, name)
+        key = None if (queue_name, name) in self._given_keys else task.options.key
+        return determines(key, task.unique)
+
+    def _using(self, queue_name: str) -> list[Definition]:
+        """Every task that sends to the queue, also a remote one."""
+        senders = [task for (queue, _), task in list(self._senders.items()) if queue == queue_name]
+        return self.on(queue_name) + senders
 
     def sender_of(self, queue_name: str, name: str) -> Definition:
         """The task that has made a call: the declared one, or else a remote one."""
@@ -245,8 +274,7 @@ class Registry:
 
     def new_queue(self, settings: Settings, queue_name: str) -> dict[str, Any]:
         """The options to create a queue with, so that it can do what its tasks declare."""
-        tasks = self.on(queue_name)
-        tasks += [task for (name, _), task in list(self._senders.items()) if name == queue_name]
+        tasks = self._using(queue_name)
         limits = [task.options.delivery_limit or 0 for task in tasks]
         defaults: dict[str, Any] = {
             "delivery_limit": max([_DELIVERY_LIMIT, *limits]),
@@ -263,6 +291,16 @@ class Registry:
             options["dedup_window"] = max([options["dedup_window"], *windows])
         labels = {**(options.get("labels") or {}), APPLICATION_LABEL: settings.queue_prefix}
         return options | {"labels": labels}
+
+
+@lru_cache(1024)
+def _types_digest(function: Callable[..., Any], positional: int, keywords: tuple[str, ...]) -> str:
+    labeled = {
+        f"{place} {number}": hint
+        for place, hints in argument_hints(function, positional, keywords).items()
+        for number, hint in enumerate(hints)
+    }
+    return shape_digest(labeled)
 
 
 def promises_result(call: Call) -> bool:

@@ -17,8 +17,10 @@ from raftq.client.api import QueueClient
 from raftq.client.blocking.message import BlockingMessage, Settlement, watching_settlement
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
+from raftq.client.results import QueueSummary
 from raftq.errors import InvalidCall
 from raftq.jobs.abandoned import warn_of_abandoned_queues
+from raftq.jobs.absorbing import advise_own_queue
 from raftq.jobs.cluster import ClusterJobs
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.arguments import misfit_before_call, misfit_behind
@@ -28,12 +30,13 @@ from raftq.jobs.core.attempts import (
     refuse_generator,
     wait_for_newer_worker,
 )
-from raftq.jobs.core.queues import TaskQueues
+from raftq.jobs.core.queues import TaskQueues, is_ordered_by_key
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.core.startup import TaskSchedule, Workload, prepare_queues, prepare_results
 from raftq.jobs.core.task_options import TaskOptions, sent_options
 from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_thread
+from raftq.jobs.core.typed_calls import InvalidValue
 from raftq.jobs.definitions import Definition, OnFailure, Registry
 from raftq.jobs.on_failure import FailureSender, failure_call
 from raftq.jobs.outcomes import Outcome, trace_of
@@ -115,7 +118,7 @@ class JobHandler(SupervisedHandler):
             can_stop=lambda task: facts.has_processes or task.is_async,
         )
         sender = ClusterJobs(client, settings, self._tasks)
-        self._on_failure = FailureSender(client, queues, sender.send)
+        self._on_failure = FailureSender(client, queues, sender.store)
         for name in work.queue_names:
             await self._on_failure.prepare(name, self._tasks.sent_to(name))
         self._results = ResultLog(client, queues)
@@ -126,8 +129,19 @@ class JobHandler(SupervisedHandler):
         ]
         if with_results:
             await prepare_results(self._results, settings, with_results)
+        for name in work.queue_names:
+            self._warn_of_shared_keys(name, queues.known(name))
         await warn_of_abandoned_queues(client, settings, self._tasks, work.queue_names)
         self._log_queues()
+
+    def _warn_of_shared_keys(self, queue_name: str, queue: QueueSummary | None) -> None:
+        if queue is None or not is_ordered_by_key(queue):
+            return
+        for task in self._tasks.on(queue_name):
+            if task.unique is not None and task.options.key:
+                others = self._tasks.others_with_keys(queue_name, task.name)
+                if others:
+                    advise_own_queue(self._tasks, task.name, others[0])
 
     def _log_queues(self) -> None:
         for name in self._plan.omitted_queues:
@@ -243,6 +257,8 @@ class JobHandler(SupervisedHandler):
             self._wait_for_newer_worker(call, message, misfit)
         try:
             call = self._tasks.read(call)
+        except InvalidValue:
+            raise
         except InvalidCall as error:
             self._wait_for_newer_worker(call, message, str(error))
             raise

@@ -1,4 +1,4 @@
-"""Enqueues a task's `on_failure` when a worker makes its job dead.
+"""Enqueues a task's `on_failure` when a worker makes its job dead, or knows that it will expire.
 
 Rules:
 1. The call is stored before the job is settled, so a crash repeats the job and loses no call.
@@ -31,6 +31,7 @@ from raftq.jobs.core.arguments import misfit_before_call
 from raftq.jobs.core.queues import Outgoing, TaskQueues
 from raftq.jobs.core.startup import through_outage
 from raftq.jobs.definitions import Definition, OnFailure, Registry
+from raftq.jobs.unique import Sent
 from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.parsing import parse_size
 from raftq.worker.loading import signature_of
@@ -134,7 +135,7 @@ class FailureSender:
         self,
         client: BaseClient[Any],
         queues: TaskQueues,
-        send: Callable[[Outgoing], Awaitable[object]],
+        send: Callable[[Outgoing], Awaitable[Sent]],
     ) -> None:
         self._client = client
         self._queues = queues
@@ -165,7 +166,7 @@ class FailureSender:
         logged_at = -math.inf
         for pause in _RETRY_SECONDS.pauses():
             try:
-                await self._send_once(outgoing, message)
+                sent = await self._send_once(outgoing, message)
             except RaftqError as error:
                 self._queues.forget(outgoing.queue_name)  # An operator may replace it.
                 if time.monotonic() - logged_at >= _LOG_EVERY_SECONDS:
@@ -178,17 +179,32 @@ class FailureSender:
                     )
                 await asyncio.sleep(pause)
             else:
-                log.info("enqueued %s as the on_failure of the job %s", outgoing.call.task, job_id)
+                # With the call's own id, a duplicate only shows that an earlier try was stored.
+                is_dropped = sent.receipt.duplicate and sent.outgoing.dedup_id != outgoing.call.id
+                log_on_failure(outgoing, job_id, is_dropped=is_dropped)
                 return
 
-    async def _send_once(self, outgoing: Outgoing, message: BaseMessage) -> None:
+    async def _send_once(self, outgoing: Outgoing, message: BaseMessage) -> Sent:
         source = await self._queues.summary(self._queues.settings.queue_name(message.queue))
         target = await self._queues.summary(outgoing.queue_name)
         if problem := _exposure(source, target):
             raise InvalidArgument(problem)
         if outgoing.dedup_id is None and target.config.get("dedup_window_us"):
             outgoing = outgoing._replace(dedup_id=outgoing.call.id)
-        await self._send(outgoing)
+        return await self._send(outgoing)
+
+
+def log_on_failure(outgoing: Outgoing, job_id: str, *, is_dropped: bool) -> None:
+    """Log what has become of the `on_failure` of the job with this id."""
+    if is_dropped:
+        log.warning(
+            "%s, the on_failure of the job %s, is dropped as a duplicate: an earlier call has the same %s",
+            outgoing.call.task,
+            job_id,
+            "dedup_id" if outgoing.unique is None else "unique value",
+        )
+    else:
+        log.info("enqueued %s as the on_failure of the job %s", outgoing.call.task, job_id)
 
 
 def _exposure(source: QueueSummary, target: QueueSummary) -> str | None:

@@ -16,6 +16,7 @@ from raftq.client.producing.many import check_extras
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.queues import Outgoing
 from raftq.jobs.core.task_options import key_bytes
+from raftq.jobs.core.trace_headers import trace_headers
 from raftq.jobs.definitions import Definition, OnFailure, Registry, check_priority
 from raftq.jobs.job import Backend, Job
 from raftq.parsing import Duration
@@ -131,6 +132,9 @@ class Task(Generic[Arguments, Result]):
             self._tasks.check_declared(queue)
             self._tasks.add_sender(self._definition, queue)
             overrides = overrides._replace(queue=queue)
+        if overrides.key is not None:
+            queue_name = overrides.queue or self._definition.queue_name
+            self._tasks.add_given_key(self._definition, queue_name)
         variant = type(self)(self._definition, self._tasks, self._backend)
         variant._overrides = overrides  # noqa: SLF001
         return variant
@@ -165,6 +169,11 @@ class Task(Generic[Arguments, Result]):
             raise InvalidCall(f"the arguments of {task.name} are not plain JSON: {error}") from None
         queue_name = overrides.queue or task.queue_name
         key = overrides.key or task.key(task.options.key, args, kwargs)
+        unique = task.unique_id(queue_name, args, kwargs)
+        if unique is None and task.unique is not None and key is not None:
+            unique = (
+                call.id
+            )  # It matches no other call, but later ones of its key must not pass it.
         return Outgoing(
             queue_name=queue_name,
             call=call,
@@ -172,7 +181,8 @@ class Task(Generic[Arguments, Result]):
             key=key,
             has_declared_key=key is not None and overrides.key is None,
             expires=task.expires,
-            unique=task.unique_id(queue_name, args, kwargs),
+            unique=unique,
+            headers=trace_headers(),
             failure_bytes=failure_bytes,
             may_get_own_key=True,
             dedup_id=call.dedup_id,

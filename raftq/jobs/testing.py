@@ -2,6 +2,7 @@
 
 import math
 import time
+from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -13,16 +14,25 @@ from raftq.client.message import Nack
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
-from raftq.errors import InvalidArgument, RaftqError, Timeout
+from raftq.errors import InvalidArgument, Timeout
 from raftq.ids import Offset
+from raftq.jobs.absorbing import (
+    JOBS_COMPARED_MAX,
+    QueueRules,
+    Terms,
+    choose_job,
+    may_be_overtaking,
+    originals_in_batch,
+)
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.attempts import refuse_generator
-from raftq.jobs.core.queues import Outgoing, check_size
+from raftq.jobs.core.queues import Outgoing
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Definition, Registry, promises_result
 from raftq.jobs.draining import DrainLoop, RecordedMessage, RecordedSource, call_on_this_loop
-from raftq.jobs.on_failure import check_failure_size, failure_call
+from raftq.jobs.on_failure import failure_call, log_on_failure
 from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, decode_outcome, trace_of
+from raftq.jobs.sizes import check_call_size
 from raftq.worker.hooks import Hooks
 from raftq.worker.logs import describe
 
@@ -72,7 +82,7 @@ class _RecordedJob:
         attempts_max: int,
         *,
         tasks: Registry,
-        enqueue: Callable[[Outgoing], None],
+        send_on_failure: Callable[[Outgoing, str], None],
         discards_expired: bool,
     ) -> None:
         self.id = str(job_id)
@@ -90,7 +100,7 @@ class _RecordedJob:
         self._body = outgoing.body
         self._task = task
         self._attempts_max = attempts_max
-        self._enqueue = enqueue
+        self._send_on_failure = send_on_failure
         self._failures = 0
         self._outcome: Outcome | None = None
         self._expires_at = (outgoing.call.run_after or time.time()) + (outgoing.expires or math.inf)
@@ -149,11 +159,17 @@ class _RecordedJob:
         if nack["reject"] or 0 < self._attempts_max <= self._failures:
             self.now = MessageStatus("dead", "rejected", nack["reason"], deliveries)
             self._outcome = self._new_outcome().failed("rejected", nack["reason"], trace)
-            if self._task.on_failure is not None:
-                self._enqueue(failure_call(self._task.on_failure, decode(self._body), self._tasks))
+            self._report_failure()
         else:
             until = time.time() + duration_us(nack["delay"], "delay") / SECOND_US
             self.now = MessageStatus("delayed", "", nack["reason"], deliveries, until)
+            if self._failures and until >= self._expires_at:
+                self._report_failure()
+
+    def _report_failure(self) -> None:
+        if self._task.on_failure is not None:
+            outgoing = failure_call(self._task.on_failure, decode(self._body), self._tasks)
+            self._send_on_failure(outgoing, self.id)
 
     def call(self) -> object:
         call = self._tasks.read(decode(self._body))  # Each attempt gets arguments of its own.
@@ -261,7 +277,11 @@ class RecordingBackend:
         self._settings = settings
         self._tasks = tasks
         self._originals: dict[tuple[str, str], _RecordedJob] = {}
-        """By queue, and dedup id or unique value."""
+        """By queue and dedup id."""
+        self._unique_jobs: dict[object, deque[tuple[Terms, _RecordedJob]]] = defaultdict(
+            lambda: deque(maxlen=JOBS_COMPARED_MAX)
+        )
+        """The latest jobs of each ordered key, or else of each value, newest first."""
 
     def run(self, work: Coroutine[Any, Any, Result]) -> Result:
         try:
@@ -274,22 +294,53 @@ class RecordingBackend:
     async def run_async(self, work: Coroutine[Any, Any, Result]) -> Result:
         return await work
 
-    def _send_now(self, outgoing: Outgoing) -> None:
+    def _send_on_failure(self, outgoing: Outgoing, job_id: str) -> None:
+        count = len(self._jobs)
         self.run(self.send(outgoing))
+        log_on_failure(outgoing, job_id, is_dropped=len(self._jobs) == count)
+
+    def check_size(self, outgoing: Outgoing) -> None:
+        check_call_size(outgoing, self._settings.new_queue(outgoing.queue_name))
 
     async def send(self, outgoing: Outgoing) -> _RecordedJob:
+        self.check_size(outgoing)
+        if outgoing.unique is not None:
+            return self._send_unique(outgoing)
+        if outgoing.dedup_id is None:
+            return self._record(outgoing)
+        shared_id = outgoing.queue_name, outgoing.dedup_id
+        if shared_id not in self._originals:
+            self._originals[shared_id] = self._record(outgoing)
+        return self._originals[shared_id]
+
+    def _send_unique(self, outgoing: Outgoing) -> _RecordedJob:
+        queue = self._rules(outgoing.queue_name)
+        if may_be_overtaking(self._tasks, outgoing, queue):
+            return self._record(outgoing)
+        terms = Terms.of(outgoing, queue, time.time())
+        key = outgoing.key if queue.is_ordered else None
+        earlier = self._unique_jobs[outgoing.queue_name, key or outgoing.unique]
+        position = choose_job([each for each, _ in earlier], terms, queue)
+        if position is not None:
+            _, job = earlier[position]
+            if job.now.state in _WAITING:
+                return job
+        job = self._record(outgoing)
+        earlier.appendleft((terms, job))
+        return job
+
+    def _rules(self, queue_name: str) -> QueueRules:
+        options = self._tasks.new_queue(self._settings, queue_name)
+        delay = duration_us(options.get("delay") or 0, "delay") / SECOND_US
+        return QueueRules(is_ordered=options.get("ordering") == "key", delay=delay)
+
+    def _record(self, outgoing: Outgoing) -> _RecordedJob:
         call = decode(outgoing.body)
         task = self._tasks.sender_of(outgoing.queue_name, call.task)
         if not task.is_remote:
             call = self._tasks.read(call)
         assert call.id is not None
         options = self._tasks.new_queue(self._settings, outgoing.queue_name)
-        check_size(outgoing.body, options.get("max_message_bytes"))
-        check_failure_size(outgoing, options)
-        shared_id = call.dedup_id or outgoing.unique or call.id
-        original = self._originals.get((outgoing.queue_name, shared_id))
-        if original is not None and (call.dedup_id or original.now.state in _WAITING):
-            return original
         job_id = JobId(self._settings.queue(outgoing.queue_name), 0, len(self._jobs), call.id)
         limits = filter(None, (task.options.delivery_limit, options["delivery_limit"]))
         job = self._jobs[str(job_id)] = _RecordedJob(
@@ -298,10 +349,9 @@ class RecordingBackend:
             task,
             min(limits, default=0),
             tasks=self._tasks,
-            enqueue=self._send_now,
+            send_on_failure=self._send_on_failure,
             discards_expired=options.get("on_expiry") == "discard",
         )
-        self._originals[outgoing.queue_name, shared_id] = job
         self.recorded.calls.append(
             RecordedCall(
                 task=call.task,
@@ -317,17 +367,21 @@ class RecordingBackend:
         )
         return job
 
-    async def send_many(self, calls: Sequence[Outgoing]) -> list[_RecordedJob | RaftqError]:
-        """As with a cluster, a queue gets no more calls after an error."""
-        errors: dict[str, RaftqError] = {}
-        results: list[_RecordedJob | RaftqError] = []
-        for call in calls:
-            try:
-                results.append(errors.get(call.queue_name) or await self.send(call))
-            except RaftqError as error:
-                errors[call.queue_name] = error
-                results.append(error)
-        return results
+    async def send_many(self, calls: Sequence[Outgoing]) -> list[_RecordedJob]:
+        """Record the calls in their order. `Batch.add` has checked them."""
+        original_of: dict[int, int] = {}
+        for queue_name in {call.queue_name for call in calls}:
+            own = {
+                position: call
+                for position, call in enumerate(calls)
+                if call.queue_name == queue_name
+            }
+            original_of |= originals_in_batch(own, self._rules(queue_name), time.time())
+        jobs: list[_RecordedJob] = []
+        for position, call in enumerate(calls):
+            original = original_of[position]
+            jobs.append(await self.send(call) if original == position else jobs[original])
+        return jobs
 
     async def find(self, job_id: str) -> _RecordedJob:
         job = self._jobs.get(str(JobId.parse(job_id)))

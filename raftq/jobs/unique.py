@@ -2,38 +2,56 @@
 
 The log of results holds a token for each value. A call is sent with the newest token as its dedup
 id, so the queue makes one job of all such calls. A sender that finds this job no longer waiting
-replaces the token, and sends again. Workers take no part.
+adds a token, and sends again. Workers take no part. `absorbing` says which jobs suit a call.
 
 Rules:
 1. A token locks nothing. One without a job, as after a sender's crash, is used by the next call.
    If the log forgets a token or the queue its id, there is one job more, and never one fewer.
 2. A job absorbs a call only if it starts after the call has begun; otherwise it may have read old
-   data. Either it is seen waiting, or its token is newer than the call. So two sends always suffice.
-3. A token is replaced on the condition that it is still the newest, so racing senders make one job.
-4. A token serves for half of the queue's `message_ttl`. Otherwise a job could absorb a call just before
-   it expires.
-5. A token notes which arguments its first call had, and serves only while the task takes those. Otherwise a
-   job from before a deploy, which no worker can run, would absorb the calls that fit.
+   data. Either it is seen waiting, or its token is newer than the call.
+3. A token is added on the condition that there is no newer one, so racing senders make one job.
+4. Under a `message_ttl`, a job must have half the time to start that the call's own would have.
+   Otherwise it could absorb a call just before it expires.
+5. A token notes its call's arguments and their types, and serves only while the task takes those.
+   Otherwise a job from before a deploy, which no worker can run, would absorb the calls that fit.
+6. If one key can have several values, they share the key's tokens, which so show its newest job.
 """
 
-import json
+import secrets
 import time
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftq.calls.format import Call, encode
+from raftq.calls.format import encode, scoped_dedup_id
 from raftq.client.client import BaseClient
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
+from raftq.client.results import MessageStatus, QueueSummary
 from raftq.errors import Conflict, QueueNotFound
 from raftq.failures import UNKNOWN_TASK
-from raftq.jobs.core.arguments import misfit_before_call
-from raftq.jobs.core.queues import Outgoing, TaskQueues
+from raftq.jobs.absorbing import (
+    JOBS_COMPARED_MAX,
+    QueueRules,
+    Terms,
+    choose_job,
+    is_in_time,
+    may_be_overtaking,
+)
+from raftq.jobs.core.queues import Outgoing, TaskQueues, is_ordered_by_key
 from raftq.jobs.core.result_log import ResultLog
-from raftq.jobs.definitions import Registry
+from raftq.jobs.definitions import Definition, Registry
+from raftq.jobs.tokens import History, Token, TokenLog, new_token
 
-_SHAPE_BYTES_MAX: Final = 4_096
+_RACES_MAX: Final = 3
+"""After losing this often to calls with other terms, a sender adds its token without a condition."""
+
+_BLOCKED_SHARE: Final = 0.9
+"""In place of rule 4's half, for a job that an earlier one of its key may hold up for any time."""
+
+_TOLERANCE_SECONDS: Final = 0.1
+"""The sender's clock and the cluster's can differ, and a queue rounds its times."""
 
 
 class Sent(NamedTuple):
@@ -43,19 +61,22 @@ class Sent(NamedTuple):
     receipt: Receipt
 
 
-class _Token(NamedTuple):
-    """A value's newest token, if it has one, and the version of its key in the log."""
+class _Request(NamedTuple):
+    """A call on its way, with the key of its tokens in the log."""
 
-    text: str | None
-    version: int | None
-    written_at: float = 0.0
-    shape: str = ""
+    outgoing: Outgoing
+    task: Definition
+    terms: Terms
+    queue: QueueRules
+    log_key: bytes
 
 
-def _shape_of(call: Call) -> str:
-    """The number of its positional arguments and the names of the others, or "" if they are too many."""
-    shape = json.dumps([len(call.args), list(call.kwargs)])
-    return shape if len(shape) <= _SHAPE_BYTES_MAX else ""
+def rules_of(queue: QueueSummary) -> QueueRules:
+    return QueueRules(
+        is_ordered=is_ordered_by_key(queue),
+        delay=(queue.config.get("delay_us") or 0) / SECOND_US,
+        message_ttl=(queue.config.get("message_ttl_us") or 0) / SECOND_US,
+    )
 
 
 class UniqueSender:
@@ -68,6 +89,11 @@ class UniqueSender:
         self._client = client
         self._queues = queues
         self._results = results
+        self._tokens = TokenLog(client, results.name)
+
+    def needs_token(self, outgoing: Outgoing, queue: QueueRules) -> bool:
+        """Whether a waiting job may absorb the call. Any other call is sent as a plain one."""
+        return outgoing.unique is not None and not may_be_overtaking(self._tasks, outgoing, queue)
 
     async def send(self, outgoing: Outgoing) -> Sent:
         """Raises: RaftqError."""
@@ -78,78 +104,116 @@ class UniqueSender:
         return await self._send(outgoing)
 
     async def _send(self, outgoing: Outgoing) -> Sent:
-        await self._results.provide([outgoing.queue_name])
-        key = f"unique:{outgoing.unique}".encode()
-        token = await self._read(key)
-        if (
-            token.text is not None
-            and self._still_fits(token, outgoing.call.task)
-            and not await self._is_too_old(token, outgoing.queue_name)
-        ):
-            sent = await self._send_with(outgoing, token.text)
-            if not sent.receipt.duplicate or await self._will_start(sent):
+        queue_name, task_name = outgoing.queue_name, outgoing.call.task
+        queue = rules_of(await self._queues.summary(queue_name))
+        if not self.needs_token(outgoing, queue):
+            return Sent(outgoing, await self._queues.send(outgoing))
+        await self._results.provide([queue_name])
+        terms = Terms.of(outgoing, queue, time.time())
+        key = outgoing.key if queue.is_ordered else None
+        if key is None or self._tasks.has_one_value_per_key(queue_name, task_name):
+            log_key = f"unique:{outgoing.unique}"
+        else:
+            digest = scoped_dedup_id(key, queue_name=queue_name, task_name=task_name)
+            log_key = f"unique-key:{digest}"
+        task = self._tasks.sender_of(queue_name, task_name)
+        request = _Request(outgoing, task, terms, queue, log_key.encode())
+        sent = await self._join_or_create(request)
+        if key is not None and not sent.receipt.duplicate:
+            await self._retire_overtaken(request, sent)
+        return sent
+
+    async def _join_or_create(self, request: _Request) -> Sent:
+        history = await self._tokens.read(request.log_key, 1)
+        token = self._choose(request, history.newest_first)
+        if token is None and history.newest_first:
+            history = await self._tokens.read(request.log_key, JOBS_COMPARED_MAX)
+            token = self._choose(request, history.newest_first)
+        if token is not None:
+            sent = await self._send_with(request.outgoing, token)
+            if not sent.receipt.duplicate or await self._will_serve(request, token, sent):
                 return sent
-        return await self._send_with(outgoing, await self._replace(key, token, outgoing.call))
+        return await self._send_with(request.outgoing, await self._add_token(request, history))
 
-    async def _read(self, key: bytes) -> _Token:
-        history = await self._client.read_key(self._results.name, key, limit=1, reverse=True)
-        if not history.messages:
-            return _Token(None, history.version)
-        newest = history.messages[0]
-        text, _, shape = newest.body.decode().partition(" ")
-        return _Token(text, history.version, newest.timestamp, shape)
+    def _choose(self, request: _Request, newest_first: list[Token]) -> Token | None:
+        """Return the token whose job may absorb the call. For one without terms, its status decides."""
+        assumed = replace(request.terms, priority=request.task.priority)
+        jobs = [token.terms or assumed for token in newest_first]
+        position = choose_job(jobs, request.terms, request.queue)
+        if position is None:
+            return None
+        token = newest_first[position]
+        return token if token.fits(request.task, request.outgoing.call) else None
 
-    def _still_fits(self, token: _Token, task_name: str) -> bool:
-        """Apply rule 5. The sender of a remote task cannot tell."""
-        task = self._tasks.get(task_name)
-        if task is None or not token.shape:
-            return True
-        positional, names = json.loads(token.shape)
-        call = Call(task=task_name, args=[None] * positional, kwargs=dict.fromkeys(names))
-        return misfit_before_call(task, call, may_lack_arguments=False) is None
+    async def _add_token(self, request: _Request, seen: History) -> Token:
+        """Return a token that was written after `seen` was read: the call's own, or another sender's."""
+        call = request.outgoing.call
+        own = new_token(call, request.terms, request.task, time.time())
+        for _ in range(_RACES_MAX):
+            with suppress(Conflict):
+                await self._tokens.append(request.log_key, own, after=seen)
+                return own
+            known = seen.newest_first
+            seen = await self._tokens.read(request.log_key, 1)
+            rival = self._choose(request, seen.newest_first)
+            if rival is not None and rival.terms is not None and rival not in known:
+                return rival
+        await self._tokens.append(request.log_key, own, after=None)
+        return own
 
-    async def _is_too_old(self, token: _Token, queue_name: str) -> bool:
-        """Apply rule 4."""
-        queue = await self._queues.summary(queue_name)
-        ttl: float = (queue.config.get("message_ttl_us") or 0) / SECOND_US
-        return ttl > 0 and time.time() - token.written_at > ttl / 2
+    async def _retire_overtaken(self, request: _Request, sent: Sent) -> None:
+        """Keep the job of a newer token from absorbing calls, since it may be stored before this one.
 
-    async def _replace(self, key: bytes, old: _Token, call: Call) -> str:
-        """Return a token that was written after `old` was read: the call's id, or another sender's."""
-        proposal = call.id
-        assert proposal is not None
-        newest = old
-        while newest.text is None or newest.text == old.text:
-            try:
-                await self._client.append(
-                    self._results.name,
-                    [f"{proposal} {_shape_of(call)}".encode()],
-                    keys=key,
-                    expected_versions={key: newest.version},
-                )
-            except Conflict:
-                newest = await self._read(key)
-            else:
-                return proposal
-        return newest.text
+        A token without a job takes its place as the key's newest.
+        """
+        history = await self._tokens.read(request.log_key, 1)
+        if any(each.text != sent.outgoing.dedup_id for each in history.newest_first):
+            call = replace(request.outgoing.call, id=secrets.token_hex(16))
+            token = new_token(call, request.terms, request.task, time.time())
+            await self._tokens.append(request.log_key, token, after=None)
 
-    async def _send_with(self, outgoing: Outgoing, token: str) -> Sent:
-        call = replace(outgoing.call, dedup_id=token)
-        outgoing = outgoing._replace(call=call, body=encode(call), dedup_id=token)
+    async def _send_with(self, outgoing: Outgoing, token: Token) -> Sent:
+        """Send the call with the token's priority, on which others rely if this call makes the job."""
+        priority = outgoing.call.priority if token.terms is None else token.terms.priority
+        call = replace(outgoing.call, dedup_id=token.text, priority=priority)
+        outgoing = outgoing._replace(call=call, body=encode(call), dedup_id=token.text)
         return Sent(outgoing, await self._queues.send(outgoing))
 
-    async def _will_start(self, sent: Sent) -> bool:
+    async def _will_serve(self, request: _Request, token: Token, sent: Sent) -> bool:
+        """Whether the token's job will start, and at a time that suits the call."""
+        queue = self._queues.settings.queue(sent.outgoing.queue_name)
+        [status] = await self._client.message_status(queue, sent.receipt)
+        if not self._will_start(status, sent.outgoing.call.task):
+            return False
+        if _expires_too_soon(request, token, status):
+            return False
+        if token.terms is not None and request.terms.delay != 0:
+            return True
+        # The call that has made the job may have come later than its token.
+        return is_in_time(status, request.terms, tolerance=_TOLERANCE_SECONDS)
+
+    def _will_start(self, status: MessageStatus, task_name: str) -> bool:
         """Whether the job waits, and has an attempt left.
 
         A job whose last attempt has died with its worker waits only to be dead-lettered. It has more
         deliveries than its task's limit. A remote task's limit is unknown, and counts as 1.
         A job that waits for a newer worker may be a call of an older version, which never runs.
         """
-        queue = self._queues.settings.queue(sent.outgoing.queue_name)
-        [status] = await self._client.message_status(queue, sent.receipt)
         if status.error.startswith(UNKNOWN_TASK):
             return False
-        task = self._tasks.get(sent.outgoing.call.task)
+        task = self._tasks.get(task_name)
         limit = 1 if task is None else task.options.delivery_limit
         may_be_spent = limit is not None and status.delivery_count > limit
         return status.state in {"ready", "delayed"} and not may_be_spent
+
+
+def _expires_too_soon(request: _Request, token: Token, status: MessageStatus) -> bool:
+    """Apply rule 4."""
+    ttl = request.queue.message_ttl
+    if not ttl:
+        return False
+    now = time.time()
+    jobs_seconds = token.written_at + ttl - max(status.until or now, now)
+    calls_seconds = now + ttl - request.terms.due
+    may_be_blocked = request.queue.is_ordered and request.terms.key and not status.delivery_count
+    return jobs_seconds < calls_seconds * (_BLOCKED_SHARE if may_be_blocked else 0.5)

@@ -24,6 +24,7 @@ from raftq.queue_options import OPTIONS
 from raftq.task_groups import cancel_all
 from raftq.worker import failures
 from raftq.worker.burst import Burst
+from raftq.worker.expiry import expiry, own_expiry
 from raftq.worker.health import QueueJobs, WorkerHealth
 from raftq.worker.jobs import (
     JobEnding,
@@ -52,6 +53,9 @@ _STORING_MAX: Final = 256
 
 _DYING_SECONDS: Final = 1.0
 """After this time in `job_dying`, a job frees its slot."""
+
+_EXPIRY_MARGIN_SECONDS: Final = 0.25
+"""A retry that is due this close to its job's expiry may not reach a worker in time."""
 
 PolledConsumer = Consumer[Any] | PolledParts
 
@@ -122,6 +126,8 @@ class Job:
     supervised: SupervisedHandler | None = None
     delivery_limit: int = 0
     """The lower of its task's and its queue's; 0 for none."""
+    is_expiring: bool = False
+    """It has failed, and will expire before its next attempt."""
 
     @property
     def name(self) -> str:
@@ -370,7 +376,7 @@ class JobDispatcher:
             loss = ProcessDied("its worker died during its last attempt")
             outcome.set_result(Killed.by(loss))
             failures.log_loss(job.label, loss)
-        elif options.has_expired:
+        elif options.expires and own_expiry(message, options, consumer.info.config) <= time.time():
             job.confirm = None
             job.time_limit = None
             job.report.retry_delay = 1 / SECOND_US  # The queue's timers run before it can return.
@@ -475,13 +481,14 @@ class JobDispatcher:
                     self._free_slot_early(job)
                 problem = await self._store(consumer, job, work)
                 reason = problem or reason
-            if _log_ending(consumer, job, report, reason):
-                await self._prepare_death(consumer, job, is_stuck=is_stuck)
+        delay = self._next_delay(consumer, job, report, reason)
+        if handler is not None and _log_ending(consumer, job, report, reason):
+            await self._prepare_death(consumer, job, is_stuck=is_stuck)
         nack = job.own_nack
         if nack is not None and consumer.is_unsettled(job.message):
             await consumer.settle_nack([job.message], **(nack | {"reason": _reason_of(nack)}))
         else:
-            await self._settle(consumer, job, report, reason)
+            await self._settle(consumer, job, report, reason, delay)
 
     def _defers_nack(self, message: BaseMessage, how: Nack) -> bool:
         """Log the application's own nack. If `job_dying` must come first, keep it until the job's end."""
@@ -497,10 +504,14 @@ class JobDispatcher:
             job.own_nack = how
             if _is_fatal(consumer, job, how):
                 failures.log_death(job.label, _reason_of(how), is_rejected=how["reject"])
-            elif how["count"]:
-                _log_retry(consumer, job, _reason_of(how), delay)
-        is_fatal = _is_fatal(consumer, job, job.own_nack)
-        return is_fatal and job.supervised.job_dying(message) is not None
+            else:
+                delay = _foresee_expiry(consumer, job, delay, has_failed=how["count"])
+                if how["count"]:
+                    _log_retry(consumer, job, _reason_of(how), delay)
+                if job.is_expiring:
+                    job.own_nack = how | {"delay": delay}
+        is_final = job.is_expiring or _is_fatal(consumer, job, job.own_nack)
+        return is_final and job.supervised.job_dying(message) is not None
 
     async def _prepare_death(self, consumer: PolledConsumer, job: Job, *, is_stuck: bool) -> None:
         """Do the work of `job_dying`. It may wait for room in a queue that only this worker empties."""
@@ -553,13 +564,12 @@ class JobDispatcher:
             self._schedule_soon()
 
     async def _settle(
-        self, consumer: PolledConsumer, job: Job, report: JobReport, reason: Outcome
+        self, consumer: PolledConsumer, job: Job, report: JobReport, reason: Outcome, delay: float
     ) -> None:
         message = job.message
         if not consumer.is_unsettled(message):
             return
         if reason == NOT_STARTED:
-            delay = report.retry_delay or 0
             await consumer.settle_nack([message], delay=delay, reason="", count=False, reject=False)
             return
         # A handler process has the application's tracer, so it reports this span itself.
@@ -568,12 +578,24 @@ class JobDispatcher:
                 await consumer.settle_ack([message])
                 return
             is_rejected = report.is_rejected or job.options.is_last_attempt
-            delay = 0.0 if is_rejected else report.retry_delay or self._delay(consumer, job)
             if job.supervised is not None and not _dead_reason(consumer, job, report):
                 _log_retry(consumer, job, reason, delay)
             await consumer.settle_nack(
                 [message], delay=delay, reason=str(reason), count=True, reject=is_rejected
             )
+
+    def _next_delay(
+        self, consumer: PolledConsumer, job: Job, report: JobReport, reason: Outcome
+    ) -> float:
+        """Return the delay of the worker's nack, if one follows, and note whether the job outlives it."""
+        if reason is None or job.own_nack is not None or not consumer.is_unsettled(job.message):
+            return 0.0
+        if reason == NOT_STARTED:
+            return _foresee_expiry(consumer, job, report.retry_delay or 0, has_failed=False)
+        if report.is_rejected or job.options.is_last_attempt:
+            return 0.0
+        delay = report.retry_delay or self._delay(consumer, job)
+        return _foresee_expiry(consumer, job, delay, has_failed=True)
 
     def _delay(self, consumer: PolledConsumer, job: Job) -> float:
         """The seconds until the next attempt. With 0, the queue applies its own backoff."""
@@ -590,6 +612,31 @@ class JobDispatcher:
         else:
             return 0.0
         return backoff.pause(job.message.failures) * policy.uniform(0.5, 1)
+
+
+def _foresee_expiry(consumer: PolledConsumer, job: Job, delay: float, *, has_failed: bool) -> float:
+    """Set `is_expiring` for a job that is requeued with this delay, and return the delay to use.
+
+    If the retry of a job with work in `job_dying` could go either way, it is put off beyond the
+    expiry. Otherwise the job could expire unreported, or run after its failure was reported.
+    """
+    if job.supervised is None or not (has_failed or job.message.failures):
+        return delay
+    seconds_left = expiry(job.message, job.options, consumer.info.config) - time.time()
+    longest = delay or (_queue_backoff(consumer, job) if has_failed else 0.0)
+    may_expire = longest + _EXPIRY_MARGIN_SECONDS >= seconds_left
+    if may_expire and job.supervised.job_dying(job.message) is not None:
+        delay = max(delay, max(seconds_left, 0) + _EXPIRY_MARGIN_SECONDS)
+    job.is_expiring = delay >= seconds_left
+    return delay
+
+
+def _queue_backoff(consumer: PolledConsumer, job: Job) -> float:
+    """The longest pause that the queue chooses after this failure; 0 if it has no backoff."""
+    first = consumer.info.config.get("backoff_us", 0) / SECOND_US
+    if not first:
+        return 0.0
+    return Backoff(first=first, limit=BACKOFF_MICROS_MAX / SECOND_US).pause(job.message.failures)
 
 
 def _dead_reason(consumer: PolledConsumer, job: Job, report: JobReport) -> str:
@@ -619,16 +666,17 @@ def _log_ending(consumer: PolledConsumer, job: Job, report: JobReport, reason: O
     Trackers are told only of a death without an error, because they already know of the others.
     """
     if job.own_nack is not None:
-        is_final = _is_fatal(consumer, job, job.own_nack)
+        is_final = job.is_expiring or _is_fatal(consumer, job, job.own_nack)
         if is_final and reason is None:
             failures.tell_trackers(job.label, failures.JobDied(_reason_of(job.own_nack)))
         return is_final
     if not reason:
-        return False
-    is_final = bool(_dead_reason(consumer, job, report))
+        return job.is_expiring
+    is_dead = bool(_dead_reason(consumer, job, report))
+    is_final = is_dead or job.is_expiring
     if not consumer.is_unsettled(job.message):
         failures.log_late_failure(job.label, reason)
-    elif is_final:
+    elif is_dead:
         failures.log_death(job.label, reason, is_rejected=report.is_rejected)
     if is_final and report.retry_delay is not None:
         failures.tell_trackers(job.label, failures.JobDied(reason))
@@ -637,12 +685,10 @@ def _log_ending(consumer: PolledConsumer, job: Job, report: JobReport, reason: O
 
 def _log_retry(consumer: PolledConsumer, job: Job, reason: str, delay: float) -> None:
     """With a `delay` of 0, the queue applies its own backoff, and draws the jitter."""
-    first_us = consumer.info.config.get("backoff_us", 0)
-    expires_at = job.options.expires_at
-    if expires_at is not None and expires_at <= time.time() + delay:
+    of_queue = _queue_backoff(consumer, job)
+    if job.is_expiring:
         failures.log_expiry(job.label, reason)
-    elif delay or not first_us:
+    elif delay or not of_queue:
         failures.log_retry(job.label, reason, delay, is_exact=True)
     else:
-        backoff = Backoff(first=first_us / SECOND_US, limit=BACKOFF_MICROS_MAX / SECOND_US)
-        failures.log_retry(job.label, reason, backoff.pause(job.message.failures), is_exact=False)
+        failures.log_retry(job.label, reason, of_queue, is_exact=False)

@@ -40,14 +40,14 @@ class JobOptions(NamedTuple):
     """A failure makes the message a dead letter."""
     is_lost: bool = False
     """Its last attempt has ended with a worker, so it fails without running again."""
-    has_expired: bool = False
-    """Its time to live has ended in the worker's buffer, so it goes back for its queue to expire it."""
     caps_queue_backoff: bool = False
     """The queue's `backoff` doubles only up to the worker's `max_backoff`."""
     delivery_limit: int | None = None
     """The task's own, for the log."""
-    expires_at: float | None = None
-    """When its time to live ends, in seconds since 1970, for the log."""
+    expires: float | None = None
+    """The time from when it is due until it expires."""
+    due_at: float | None = None
+    """In seconds since 1970, if its sender has chosen the time."""
 
 
 @dataclass(slots=True)
@@ -116,7 +116,7 @@ class SupervisedHandler(ABC):
         return ""
 
     def job_dying(self, message: BaseMessage) -> Callable[[], Awaitable[None]] | None:
-        """Return the work, if any, that must be done before the message becomes a dead letter.
+        """Return the work, if any, that must be done before a failed job becomes a dead letter or expires.
 
         The rules of `job_ended` apply. If there is work, the application's own reject waits for it too.
         """

@@ -58,3 +58,23 @@ async def overlaps(text):
     await both_running.wait()
     threads = [each for each in threading.enumerate() if each.name.startswith("raftq-worker-")]
     raise LookupError(f"{len(threads)} threads")
+
+
+@task(max_handling_time=0.2)
+async def sleeps(text):
+    try:
+        await asyncio.sleep(600)
+    finally:
+        if text == "slow cleanup":
+            await asyncio.sleep(1.5)
+
+
+@task(max_handling_time=0.2)
+async def blocks(text):
+    time.sleep(1.5)  # noqa: ASYNC251
+    await asyncio.sleep(600)
+
+
+@task(delivery_limit=5)
+def outlasts(text):
+    raise Retry("2h")

@@ -118,3 +118,20 @@ def test_a_worker_warns_of_a_queue_that_refuses_a_unique_task(jobs, client, pref
     client.create_queue(f"{prefix}default", priorities=10)
     declare(jobs, unique="{account}")
     assert "--dedup-window 86400`" in start_worker(jobs, caplog)
+
+
+@pytest.mark.parametrize("ordering", [{}, {"ordering": "key"}])
+def test_a_worker_warns_of_keyless_tasks_on_a_fair_ordered_queue(create, caplog, ordering):
+    jobs = create(queue_options={"fair": True, **ordering})
+    declare(jobs, "report", key="{account}")
+    assert not start_worker(jobs, caplog)
+    declare(jobs, "mail")
+    assert start_worker(jobs, caplog).endswith("another queue to mail") == bool(ordering)
+
+
+def test_a_worker_advises_a_queue_of_its_own_for_a_unique_task(jobs, caplog):
+    declare(jobs, "total", key="{account}", unique="{account}")
+    declare(jobs, "mail")
+    assert not start_worker(jobs, caplog)
+    declare(jobs, "book", key="{account}")
+    assert "a queue of its own" in start_worker(jobs, caplog)

@@ -299,3 +299,52 @@ def test_the_log_promises_no_attempt_after_the_expiry(jobs, caplog, expires, lin
     job = jobs.task(name="charge", expires=expires, backoff="1h")(fail).enqueue(17)
     jobs.worker(burst=True).run()
     assert f"(job {job.id}, attempt 1 of 30) {line}" in caplog.text
+
+
+def retry_tomorrow(order):
+    raise Retry("1d")
+
+
+def nack_until_tomorrow(order):
+    current().message.nack(delay="1d")
+
+
+@pytest.mark.parametrize("function", [fail, retry_tomorrow, nack, nack_until_tomorrow])
+@pytest.mark.parametrize(
+    ("expires", "message_ttl", "expected"),
+    [("20m", None, [17]), (None, "20m", [17]), ("2d", "2d", [])],
+)
+def test_on_failure_follows_the_last_attempt_before_an_expiry(
+    create, function, expires, message_ttl, expected
+):
+    jobs = create(queue_options={"backoff": "1h", "message_ttl": message_ttl})
+    charge, noted = declare(jobs, function, expires=expires)
+    job = charge.enqueue(17)
+    jobs.worker(burst=True).run()
+    assert (noted, job.status().state) == (expected, "delayed")
+
+
+@pytest.mark.parametrize(("expires", "attempts"), [("20m", 1), ("60h", 3)])
+def test_the_testing_mode_has_on_failure_before_an_expiry(expires, attempts):
+    jobs = Jobs()
+    charge, noted = declare(jobs, retry_tomorrow, expires=expires)
+    with jobs.testing() as recorded:
+        job = charge.enqueue(17)
+        assert recorded.drain() == attempts + 1
+    assert (noted, job.status().reason) == ([17], "expired")
+
+
+@pytest.mark.parametrize("is_testing", [False, True])
+@pytest.mark.parametrize("option", ["dedup_id", "unique"])
+def test_a_dropped_on_failure_is_logged(jobs, caplog, option, is_testing):
+    charge, _ = declare(jobs, retry, on={"queue": "alerts", option: "{order}"}, delivery_limit=1)
+    with jobs.testing() if is_testing else working(jobs, "default") as recorded:
+        for order in 1, 2, 1:
+            job = charge.enqueue(order)
+            if is_testing:
+                with pytest.raises(Retry):
+                    recorded.drain(queue="default")
+            wait_until_dead(job)
+    [line] = [text for text in caplog.messages if "dropped" in text]
+    assert job.id in line
+    assert option in line

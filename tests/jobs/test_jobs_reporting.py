@@ -20,14 +20,12 @@ HERE = Path(__file__).parent
 
 
 @pytest.fixture
-def work(cluster, prefix, tmp_path):
-    def work(*flags, status=0):
-        """Return the records of the log, and what `on_failure` has printed."""
+def python(cluster, prefix, tmp_path):
+    def python(*arguments, status=0):
         paths = os.pathsep.join([str(HERE.parent), os.environ.get("PYTHONPATH", "")])
         env = {"RAFTQ_URL": cluster.url, "PREFIX": prefix, "EVENTS": str(tmp_path / "events")}
-        command = "raftq", "worker", "--app=failing_app", "--burst", "--log-json"
         done = subprocess.run(
-            [sys.executable, "-m", *command, *flags],
+            [sys.executable, *arguments],
             cwd=HERE,
             env=os.environ | env | {"PYTHONPATH": paths},
             capture_output=True,
@@ -36,6 +34,17 @@ def work(cluster, prefix, tmp_path):
             check=False,
         )
         assert done.returncode == status, done.stderr
+        return done
+
+    return python
+
+
+@pytest.fixture
+def work(python):
+    def work(*flags, status=0):
+        """Return the records of the log, and what `on_failure` has printed."""
+        command = "raftq", "worker", "--app=failing_app", "--burst", "--log-json"
+        done = python("-m", *command, *flags, status=status)
         noted = [line.split()[1] for line in done.stdout.splitlines() if line.startswith("noted")]
         return [json.loads(line) for line in done.stderr.splitlines()], noted
 
@@ -97,3 +106,30 @@ def test_a_job_that_kills_its_worker_is_named_before_it_runs_again(create, work)
     [death] = [each for each in records if "cause" in each]
     assert f"{job.id}, attempt 1 of 1) is dead" in death["event"]
     assert (death["error"], noted) == ("its worker died during its last attempt", ["crashes"])
+
+
+@pytest.mark.parametrize("flags", [[], ["--processes=1"]], ids=["threads", "processes"])
+def test_a_time_limit_or_an_expiry_is_one_unhandled_event_in_the_senders_trace(
+    python, work, tmp_path, flags
+):
+    calls = [
+        ("sleeps", "slow cleanup"),
+        ("blocks", "loop"),
+        ("sleeps", "quick"),
+        ("outlasts", "1h"),
+    ]
+    script = (
+        "import failing_app as app, sentry_sdk\n"
+        f"for name, text in {calls}:\n"
+        "    print(app.jobs.remote(f'failing_app.{name}', expires='1h').enqueue(text).id)\n"
+        "print(sentry_sdk.get_traceparent()[:32])"
+    )
+    *ids, trace_id = python("-c", script).stdout.split()
+    _, noted = work("--prefetch=0", *flags)
+    events = read_events(tmp_path / "events")
+    errors = ["TimeoutError"] * 3 + ["JobDied"]
+    assert sorted(summary(event)[1:] for event in events) == list(zip(ids, errors, strict=True))
+    assert len(noted) == len(calls)
+    for event in events:
+        assert event["exception"]["values"][-1]["mechanism"]["handled"] is False
+        assert event["contexts"]["trace"]["trace_id"] == trace_id

@@ -102,15 +102,37 @@ def test_an_exception_in_a_batch_sends_and_locks_nothing(app):
     assert app.ran == [2]
 
 
-def test_the_error_of_a_batch_names_the_unconfirmed_calls(app):
-    small, large = app.declare("small"), app.declare("large", queue="other")
-    batch = app.jobs.batch()
+def test_the_error_of_a_batch_names_the_unconfirmed_calls(jobs, client, prefix):
+    client.create_queue(f"{prefix}other", max_message_bytes=2000)  # The sender cannot know that.
+    small, large = jobs.remote("small"), jobs.remote("large", queue="other")
+    batch = jobs.batch()
     with pytest.raises(MessageTooLarge, match=r"2 of 4: 1 \(large\), 2 \(large\)") as raised:
         add_all(batch, [(small, 0), (large, "x" * 3000), (large, 2), (small, 3)])
     assert (raised.value.failed, raised.value.outcome) == ((1, 2), "not_applied")
-    app.drain()
-    assert sorted(app.ran) == [0, 3]
-    assert [job.status().state for job in batch.jobs] == ["acked", "acked"]
+    assert [job.status().state for job in batch.jobs] == ["ready", "ready"]
+
+
+@pytest.mark.parametrize("options", [{}, {"unique": "{value}"}])
+def test_add_refuses_exactly_the_calls_that_are_too_large(app, options):
+    task = app.declare("task", **options)
+    with app.jobs.batch() as batch:
+        for length in range(1700, 2000):
+            try:
+                batch.add(task, "x" * length)
+            except MessageTooLarge:
+                break
+    assert 0 < len(batch.jobs) == length - 1700
+    with pytest.raises(MessageTooLarge):
+        task.enqueue("x" * length)
+
+
+def test_add_follows_a_limit_that_was_raised(create, client, prefix):
+    jobs = create(queue_options={"max_message_bytes": 2000})
+    task = jobs.remote("task")
+    task.enqueue()
+    client.update_queue(f"{prefix}default", max_message_bytes=4000)
+    [job] = add_all(jobs.batch(), [(task, "x" * 3000)])
+    assert job.status().state == "ready"
 
 
 def test_a_full_partition_fails_only_its_own_calls(create, client, prefix):

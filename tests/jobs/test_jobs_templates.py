@@ -1,6 +1,7 @@
-"""A key or dedup id is made from the argument that its template names, or the call is refused."""
+"""A key or dedup id is made from the argument that its template names. In doubt, no call is dropped."""
 
 import asyncio
+import enum
 import inspect
 from contextlib import contextmanager, nullcontext
 from contextvars import copy_context
@@ -169,16 +170,26 @@ CALLS = [
 NAMES = ["user", "template", "language"]
 
 
-def key_of(function, template, args, kwargs, *, takes_context=False):
-    task = Declaration(
+def declaration(function, *, dedup_id=None, takes_context=False):
+    return Declaration(
         name="task",
         function=function,
         queue_name="default",
-        options=TaskOptions(),
+        options=TaskOptions(dedup_id=dedup_id),
         is_async=False,
         takes_context=takes_context,
     )
-    return task.key(template, args, kwargs).decode()
+
+
+def key_of(function, template, args, kwargs, *, takes_context=False):
+    return declaration(function, takes_context=takes_context).key(template, args, kwargs).decode()
+
+
+def assert_told_apart(function, template, *calls):
+    """Assert that each call has an id of its own, which a repeat has too."""
+    task = declaration(function, dedup_id=template)
+    ids = {task.dedup_id(args, {}) for args in calls * 2}
+    assert len(ids - {None}) == len(calls)
 
 
 def received(function, args, kwargs):
@@ -195,19 +206,20 @@ def test_a_template_has_the_value_that_the_function_gets(function):
 @pytest.mark.parametrize(
     "decorate", [rebuilding, without_source, partial(without_source, decorate=rebuilding)]
 )
-def test_an_unclear_decorator_needs_a_keyword_where_it_matters(decorate):
+def test_an_unclear_decorator_drops_no_call(decorate):
     function = decorate(session_first)
-    with pytest.raises(InvalidArgument, match="pass 'user' by keyword"):
-        key_of(function, "{user}", (7, "welcome"), {})
+    assert_told_apart(function, "{user}", (7, "welcome"), (8, "welcome"))
     assert key_of(function, "{user}", (), {"user": 7}) == "7"
     assert key_of(function, "{user}", (7,), {}) == "7"
     assert key_of(function, "{0}", (7, "welcome"), {}) == "7"
 
 
-@pytest.mark.parametrize("function", [with_session(session_first), with_keyword(session_keyword)])
-def test_an_argument_that_a_decorator_supplies_is_refused(function):
+def test_an_argument_that_a_decorator_supplies_makes_no_id():
     with pytest.raises(InvalidArgument, match="no argument 'session'"):
-        key_of(function, "{session}", (7,), {})
+        key_of(with_session(session_first), "{session}", (7,), {})
+    assert (
+        declaration(with_keyword(session_keyword), dedup_id="{session}").dedup_id((7,), {}) is None
+    )
 
 
 def test_a_decorator_may_take_reorder_or_convert_arguments():
@@ -226,8 +238,7 @@ def test_an_unclear_decorator_may_supply_an_argument_in_the_middle():
         changed.insert(1, "supplied")
         return plain(*changed)
 
-    with pytest.raises(InvalidArgument, match="pass 'language' by keyword"):
-        key_of(wrapper, "{user}-{language}", (7, "de"), {})
+    assert_told_apart(wrapper, "{user}-{language}", (7, "de"), (7, "fr"), (8, "de"))
 
 
 def test_a_context_is_no_argument_of_the_call():
@@ -274,11 +285,10 @@ def test_a_wrapper_that_takes_an_argument_never_lends_it_to_a_template():
     taking = wraps(plain)(lambda _tenant, *args: plain(*args))
     assert key_of(without_source(taking, lambda same: same), "{user}", ("acme", 7), {}) == "7"
     unclear = wraps(plain)(lambda _tenant, *args: plain(*map(str, args)))
-    with pytest.raises(InvalidArgument, match="pass 'user' by keyword"):
-        key_of(unclear, "{user}", ("acme", 7), {})
+    assert_told_apart(unclear, "{user}", ("acme", 7), ("acme", 8))
 
 
-def test_a_default_that_a_decorator_replaces_is_refused():
+def test_a_default_that_a_decorator_replaces_may_depend_on_any_argument():
     @wraps(plain)
     def assigning(*args, language=None):
         language = language or "de"
@@ -290,8 +300,8 @@ def test_a_default_that_a_decorator_replaces_is_refused():
         return plain(*args, **kwargs)
 
     for function in (assigning, updating):
-        with pytest.raises(InvalidArgument, match="no argument 'language'"):
-            key_of(function, "{language}", (7,), {})
+        assert_told_apart(function, "{language}", (7,), (8,))
+        assert key_of(function, "{language}", (7,), {}) == "en"
     assert key_of(assigning, "{language}", (7,), {"language": "fr"}) == "fr"
 
 
@@ -304,5 +314,73 @@ def test_a_helper_behind_a_library_may_supply_an_argument():
         lambda *args: asyncio.to_thread(in_session, session_first, *args),
         lambda *args: adapted(session_first, *args),
     ):
-        with pytest.raises(InvalidArgument, match="pass 'user' by keyword"):
-            key_of(wraps(session_first)(wrapper), "{user}", (7, "welcome"), {})
+        assert_told_apart(wraps(session_first)(wrapper), "{user}", (7, "welcome"), (8, "welcome"))
+
+
+def composed(function):
+    inner = passing(function)
+    return wraps(function)(lambda *args, **kwargs: inner(*args, **kwargs))  # noqa: PLW0108
+
+
+def binding(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        bound = inspect.signature(function).bind(*args, **kwargs)
+        return function(*bound.args, **bound.kwargs)
+
+    return wrapper
+
+
+Plan = enum.StrEnum("Plan", "FREE PAID")
+
+
+@pytest.mark.parametrize("option", ["dedup_id", "unique"])
+@pytest.mark.parametrize("decorate", [composed, binding])
+def test_an_unclear_decorator_that_moves_nothing_works_with_one_warning(decorate, option, caplog):
+    jobs, ran = Jobs(), []
+
+    @jobs.task(key="{user}", **{option: "{user:03d}"})
+    @decorate
+    def send(plan: Plan, user: int, language="en"):
+        ran.append((plan.name, user))
+
+    with jobs.testing() as recorded:
+        for user in 1, 2, 1:
+            send.enqueue(Plan.PAID, user)
+        recorded.drain()
+    assert ran == [("PAID", 1), ("PAID", 2)]
+    assert [call.key for call in recorded.calls] == [b"1", b"2"]
+    [warning] = caplog.messages
+    assert "by keyword" in warning
+
+
+@pytest.mark.parametrize("option", ["dedup_id", "unique"])
+@pytest.mark.parametrize(
+    ("template", "count", "warnings"),
+    [
+        ("{request_id}", 4, 0),
+        ("{request_id!s:>9}", 4, 0),
+        ("{1}", 4, 0),
+        ("{mail[id]}", 4, 0),
+        ("mail-{request_id}", 4, 1),
+        ("{mail[to]}-{request_id}", 3, 1),
+    ],
+)
+def test_none_is_no_id_but_is_a_key(option, template, count, warnings, caplog):
+    jobs = Jobs()
+    declare = jobs.task(name="mail", key="{request_id}", **{option: template})
+    task = declare(lambda mail, request_id=None: None)
+    with jobs.testing() as recorded:
+        for to in "ada", "bob", "bob":
+            task.enqueue({"to": to, "id": None})
+        for _ in range(2):
+            task.enqueue({"to": "ada", "id": "None"}, 0)
+    assert [call.key for call in recorded.calls] == [b"None"] * (count - 1) + [b"0"]
+    assert len(caplog.messages) == warnings
+
+
+def test_a_missing_id_is_not_replaced_by_another_candidate():
+    task = declaration(
+        composed(lambda tenant, user, request_id=None: None), dedup_id="{request_id}"
+    )
+    assert task.dedup_id(("acme", "ada"), {}) is None

@@ -335,8 +335,8 @@ def test_a_template_tells_records_apart_by_all_their_fields(option):
     jobs = Jobs()
     echo = echo_task(jobs, Parcel, [], key=lambda value: value.item, **{option: "{value}"})
     with jobs.testing() as recorded:
-        first, second, third = (echo.enqueue(Parcel(ID, weight)).id for weight in (1, 2, 1))
-    assert first == third != second
+        first, second, third = (echo.enqueue(Parcel(ID, weight)).id for weight in (1, 1, 2))
+    assert first == second != third
     assert recorded.calls[0].key == str(ID).encode()
 
 

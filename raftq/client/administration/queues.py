@@ -198,6 +198,13 @@ class Administration:
         queue = _summary(reply["queues"][0])
         if (known := self._router.known(name)) and known.id != queue.id:
             self._router.forget(name)
+        elif known and known.config.get("max_message_bytes") != queue.config.get(
+            "max_message_bytes"
+        ):
+            with suppress(
+                RaftqError
+            ):  # This client's producers must accept what the result allows.
+                await self._router.queue(name, min(self._seconds, REFRESH_SECONDS), refresh=True)
         return queue
 
     async def update_labels(

@@ -15,6 +15,7 @@ from raftq.contrib.django.queues import BackendQueues
 from raftq.contrib.django.results import ResultStore
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.core.task_options import Declaration
+from raftq.jobs.core.trace_headers import trace_headers
 
 
 class OutgoingTask:
@@ -41,6 +42,7 @@ class OutgoingTask:
             options=declaration.options.for_worker() or None,
         )
         self.body = encode(self.call)
+        self._headers = trace_headers()
         self._record = results.prepare(result, self.call)
 
     def check(self) -> None:
@@ -54,7 +56,12 @@ class OutgoingTask:
         call, record, self._record = self.call, self._record, None
         try:
             receipt = self._cluster.send(
-                self.result.task.queue_name, call, self.body, self.key, is_repeatable=is_repeatable
+                self.result.task.queue_name,
+                call,
+                self.body,
+                self.key,
+                is_repeatable=is_repeatable,
+                headers=self._headers,
             )
         except RaftqError as error:
             error.add_note(f"while enqueueing the task {call.task}, id {call.id}")

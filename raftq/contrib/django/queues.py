@@ -58,6 +58,7 @@ class BackendQueues:
         key: bytes | None,
         *,
         is_repeatable: bool = False,
+        headers: dict[str, str] | None = None,
     ) -> Receipt:
         """Return once the cluster has stored the task.
 
@@ -71,7 +72,9 @@ class BackendQueues:
             if is_repeatable:
                 self.check_deduplicates(queue_name)
             may_get_own_key = key is None and self.needs_own_keys(queue_name)
-            outgoing = Outgoing(queue_name, call, body, key, may_get_own_key, dedup_id)
+            outgoing = Outgoing(
+                queue_name, call, body, key, may_get_own_key, dedup_id, headers=headers
+            )
             return self.thread.run(self.queues.send_once(outgoing))
 
         try:

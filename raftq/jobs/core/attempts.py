@@ -12,7 +12,6 @@ from raftq.calls.format import Call, MalformedTask, decode, is_tick
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
-from raftq.env.clock import mocked_offset
 from raftq.failures import UNKNOWN_TASK
 from raftq.jobs.core.task_options import TaskOptions
 from raftq.worker.jobs import JobOptions, Postponed, is_last_attempt
@@ -44,7 +43,7 @@ def job_options(
     except MalformedTask:
         return JobOptions(caps_queue_backoff=caps_queue_backoff)
     options = options_of(call)
-    expires_at = _expiry_after_delivery(call, message)
+    expires = (call.options or {}).get(EXPIRES)
     return JobOptions(
         name=call.task,
         time_limit=options.max_handling_time,
@@ -53,19 +52,9 @@ def job_options(
         is_last_attempt=is_last_attempt(message, options.delivery_limit),
         caps_queue_backoff=caps_queue_backoff,
         is_lost=_has_no_attempt_left(message, options.delivery_limit),
-        has_expired=expires_at is not None and expires_at <= time.time(),
-        expires_at=expires_at,
+        expires=expires if isinstance(expires, float) else None,
+        due_at=call.run_after,
     )
-
-
-def _expiry_after_delivery(call: Call, message: BaseMessage) -> float | None:
-    """A job that was delivered after its time must run: it was redriven, or this clock is ahead."""
-    seconds = (call.options or {}).get(EXPIRES)
-    if not isinstance(seconds, float):
-        return None
-    expires_at = (call.run_after or message.timestamp) + seconds
-    received_at = (message.source.received_us + mocked_offset()) / SECOND_US
-    return expires_at if received_at < expires_at else None
 
 
 def _has_no_attempt_left(message: BaseMessage, delivery_limit: int | None) -> bool:

@@ -1,6 +1,6 @@
 """Finds the values that a call gives to a task's parameters, also under decorators.
 
-It never guesses: a dedup id that is made from the wrong argument drops other people's jobs.
+Where it is in doubt it says so: a dedup id that is made from the wrong argument drops other people's jobs.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,18 +22,24 @@ class _Given:
     place: int | str
 
 
-def named_values(
+class SuppliedArgument(TypeError):
+    """The call leaves a parameter to its default, which a decorator may replace."""
+
+
+def candidate_values(
     function: Callable[..., Any],
     names: tuple[str, ...],
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     *,
     takes_context: bool,
-) -> dict[str, Any]:
-    """The value of each named parameter. A name that is a number counts the call's own arguments.
+) -> list[dict[str, Any]]:
+    """Return the values of the named parameters, once for each way that the call may reach them.
+
+    A name that is a number counts the call's own arguments.
 
     Raises:
-        TypeError: The call does not fit, or it is not certain what one of these parameters gets.
+        TypeError: The call does not fit, or gives one of these parameters no value.
     """
 
     def value_of(source: Any) -> Any:
@@ -45,8 +51,8 @@ def named_values(
             return {name: value_of(each) for name, each in source.items()}
         return source
 
-    sources = _sources(function, names, len(args), tuple(kwargs), takes_context)
-    return {name: value_of(source) for name, source in sources.items()}
+    readings = _readings(function, names, len(args), tuple(kwargs), takes_context)
+    return [value_of(reading) for reading in readings]
 
 
 @lru_cache(4096)
@@ -106,33 +112,29 @@ def _call_of_shape(positional_count: int, keywords: tuple[str, ...]) -> Argument
 
 
 @lru_cache(4096)
-def _sources(
+def _readings(
     function: Callable[..., Any],
     names: tuple[str, ...],
     positional_count: int,
     keywords: tuple[str, ...],
     takes_context: bool,
-) -> dict[str, Any]:
-    """Where the values come from in every call of this shape. Raises: TypeError."""
+) -> list[dict[str, Any]]:
+    """Where the values may come from in a call of this shape. Raises: TypeError."""
     call = _call_of_shape(positional_count, keywords)
     outermost = call.after(SUPPLIED) if takes_context else call
     readings = []
     misfits = []
     for inner, inner_call in innermost_calls(function, outermost):
         try:
-            readings.append(_reading(inner, inner_call, call, names))
+            reading = _reading(inner, inner_call, call, names)
         except TypeError as error:
             misfits.append(error)
+        else:
+            if reading not in readings:
+                readings.append(reading)
     if not readings:
         raise misfits[0]
-    for name in names:
-        # Lists compare by identity first, so a default need not be equal to itself.
-        if any([reading[name]] != [readings[0][name]] for reading in readings):
-            raise TypeError(
-                f"a decorator of the task may move its arguments, so pass {name!r} by keyword, "
-                "or replace the template by a function of the call's arguments"
-            )
-    return readings[0]
+    return readings
 
 
 def _reading(
@@ -158,7 +160,10 @@ def _reading(
     for name in names:
         source = sources.get(name, SUPPLIED)
         if source is SUPPLIED:
-            raise TypeError(f"the call has no argument {name!r}; pass it by keyword")
+            parameter = signature.parameters.get(name)
+            has_default = parameter is not None and parameter.default is not Parameter.empty
+            error = SuppliedArgument if has_default else TypeError
+            raise error(f"the call has no argument {name!r}; pass it by keyword")
         if type(source) is tuple:
             sources[name] = tuple(each for each in source if each is not SUPPLIED)
     return {name: sources[name] for name in names}

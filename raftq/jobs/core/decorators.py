@@ -2,7 +2,7 @@
 
 Signatures cannot tell a decorator that passes its arguments on from one that puts a database session
 before them. So this module reads how each wrapper's source calls the function inside. Where that is
-unclear, it returns every plausible call, and `binding` uses only what they agree on.
+unclear, it returns every plausible call.
 """
 
 import ast

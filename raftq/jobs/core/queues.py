@@ -8,7 +8,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -68,6 +68,7 @@ class Outgoing(NamedTuple):
     """A hash of its queue, its task and its `unique` value."""
     failure_bytes: int = 0
     """The size of the largest `on_failure` call that its death can lead to."""
+    headers: dict[str, str] | None = None
 
 
 class TaskQueues:
@@ -117,6 +118,7 @@ class TaskQueues:
             queue.name,
             outgoing.body,
             key=_key_in(queue, outgoing),
+            headers=outgoing.headers,
             priority=level_in(queue, call.priority),
             delay=timing.delay,
             deliver_at=timing.deliver_at,
@@ -157,6 +159,7 @@ class TaskQueues:
             queue.name,
             [each.body for each in calls],
             keys=_column([_key_in(queue, each) for each in calls]),
+            headers=_column([each.headers for each in calls]),
             priority=[level_in(queue, each.call.priority) for each in calls],
             delay=_column([each.delay for each in timings]),
             deliver_at=_column([each.deliver_at for each in timings]),
@@ -200,6 +203,22 @@ class TaskQueues:
                 name = self.settings.queue(queue_name)
                 self._queues[queue_name] = await self._client.get_queue(name)
 
+    async def current_options(self, queue_name: str) -> Mapping[str, Any] | None:
+        """Return the queue's options, or those that it would be created with.
+
+        During an outage they are the last that were seen, or None.
+        """
+        try:
+            async with asyncio.timeout(_REFRESH_WAIT_SECONDS):
+                queue = await self._client.get_queue(self.settings.queue(queue_name))
+        except QueueNotFound:
+            return self._new_queue(queue_name)
+        except (RaftqError, TimeoutError):
+            known = self.known(queue_name)
+            return None if known is None else known.config
+        self._remember(queue_name, queue, self._new_queue(queue_name))
+        return queue.config
+
     async def summary(self, queue_name: str, *, awaits_deletion: bool = True) -> QueueSummary:
         """Create the queue if it is missing, and return it as it was last seen. Raises: RaftqError."""
         if (queue := self._queues.get(queue_name)) is not None:
@@ -208,12 +227,15 @@ class TaskQueues:
         queue = await provide_queue(
             self._client, self.settings.queue(queue_name), wanted, awaits_deletion=awaits_deletion
         )
+        self._remember(queue_name, queue, wanted)
+        return queue
+
+    def _remember(self, queue_name: str, queue: QueueSummary, wanted: dict[str, Any]) -> None:
         self._read_at[queue_name] = time.monotonic()
         self._queues[queue_name] = queue
         if self._checked_ids.get(queue_name) != queue.id:
             self._checked_ids[queue_name] = queue.id
             _warn_of_fixed_options(self.settings.log, queue, wanted)
-        return queue
 
 
 class _Timing(NamedTuple):
@@ -283,12 +305,13 @@ def deserves_second_try(error: RaftqError) -> bool:
     return isinstance(error, _MAY_BE_OUTDATED) and error.outcome == "not_applied"
 
 
-def check_size(body: bytes, max_message_bytes: Size | None) -> None:
+def check_size(body: bytes, max_message_bytes: Size | None, *, added_bytes: int = 0) -> None:
     """Refuse, without a request, what a queue with this option would. Raises: MessageTooLarge."""
     limit = parse_size(max_message_bytes or DEFAULT_MESSAGE_BYTES, "max_message_bytes")
-    if len(body) > limit:
+    size = len(body) + added_bytes
+    if size > limit:
         raise MessageTooLarge(
-            f"the task has {len(body)} bytes, and its queue's max_message_bytes is {limit}"
+            f"the task has {size} bytes, and its queue's max_message_bytes is {limit}"
         )
 
 

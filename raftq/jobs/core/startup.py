@@ -88,6 +88,8 @@ async def prepare_queues(
             *_differences(queue, queues.settings.given_for(name)),
             *_task_problems(queue, declared, has_keys=name in keyed),
         ]
+        if may_get_own_key(name):
+            problems += _keyless_tenants(queue, declared)
         for problem in problems:
             log.warning("the queue %r %s", queue.name, problem)
         queues_limit = queue.config.get("max_handling_time_us", 0) / SECOND_US
@@ -147,6 +149,15 @@ def _differences(queue: QueueSummary, given: dict[str, Any]) -> Iterator[str]:
             changes[option] = wanted
     if found:
         yield f"differs from the settings: {'; '.join(found)}. {how_to_change(queue, changes)}"
+
+
+def _keyless_tenants(queue: QueueSummary, tasks: Sequence[Declaration]) -> Iterator[str]:
+    keyless = sorted(task.name for task in tasks if not task.options.key)
+    if keyless and queue.config.get("fair") and is_ordered_by_key(queue):
+        yield (
+            "is fair and ordered by key, so each job without a key counts as a tenant, and many of "
+            f"them crowd out the real ones. Give a key or another queue to {', '.join(keyless)}"
+        )
 
 
 def _task_problems(

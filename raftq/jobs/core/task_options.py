@@ -1,13 +1,11 @@
 """The options of one task, and the keys and dedup ids that they give its calls."""
 
-import itertools
+import logging
 import math
-import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from inspect import Parameter, Signature
-from string import Formatter
 from typing import Any, Final, Self
 from uuid import UUID
 
@@ -16,11 +14,20 @@ from raftq.client.options import check_names, duration_us, shown, text_bytes
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.many import check_extras
 from raftq.errors import InvalidArgument
-from raftq.jobs.core.binding import named_values
+from raftq.jobs.core.binding import SuppliedArgument, candidate_values
+from raftq.jobs.core.template_fields import (
+    arguments_in,
+    field_values,
+    is_single_field,
+    numbered_values,
+)
 from raftq.limits import MAX_DELIVERY_LIMIT
 from raftq.queue_options import OPTIONS
 from raftq.worker.loading import signature_of
 
+log = logging.getLogger("raftq.jobs")
+
+_MISFITS: Final = (LookupError, AttributeError, TypeError, ValueError)
 _TEMPLATES: Final = ("key", "dedup_id")
 _WORKER_OPTIONS: Final = ("delivery_limit", "backoff", "max_handling_time")
 
@@ -43,7 +50,7 @@ class TaskOptions:
         values = {name: value for name, value in given.items() if value is not None}
         for name, value in values.items():
             if name in _TEMPLATES:
-                _fields(value, name)
+                arguments_in(value, name)
             elif name != "delivery_limit":
                 bounded_like = "max_handling_time" if name == "soft_time_limit" else name
                 high_us = OPTIONS[bounded_like].values.high
@@ -93,7 +100,7 @@ class Declaration:
             self._check_template(getattr(self.options, name), name)
 
     def _check_template(self, template: object, name: str) -> None:
-        for field in _fields(template, name):
+        for field in arguments_in(template, name):
             known = self._signature().parameters
             takes_any = any(each.kind is Parameter.VAR_KEYWORD for each in known.values())
             if field.isidentifier() and field not in known and not takes_any:
@@ -123,18 +130,77 @@ class Declaration:
         try:
             if callable(template):
                 value = template(*args, **kwargs)
-            elif fields := _fields(template, name):
-                values = named_values(
-                    self.function, tuple(fields), args, kwargs, takes_context=self.takes_context
-                )
-                last = max((int(field) for field in fields if field.isdecimal()), default=-1)
-                numbered = [values.get(str(position)) for position in range(last + 1)]
-                value = self._format(template, numbered, values, [*args, *kwargs.values()])
+            elif arguments_in(template, name):
+                fill = self._fill_key if name == "key" else self._fill_id
+                value = fill(template, name, args, kwargs)
             elif isinstance(template, str):
                 value = template.format()
-        except (LookupError, AttributeError, TypeError, ValueError) as error:
+        except _MISFITS as error:
             raise InvalidArgument(f"{name} does not fit the arguments: {error!r}") from error
         return key_bytes(value, name)
+
+    def _fill_key(
+        self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> str:
+        """Fill in a key. In doubt it trusts the signature, because other tasks may share the key."""
+        candidates = self._candidates(template, name, args, kwargs)
+        values = candidates[0] if len(candidates) == 1 else self._by_signature(args, kwargs)
+        return self._format(template, numbered_values(values), values, [*args, *kwargs.values()])
+
+    def _fill_id(
+        self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> str | None:
+        """Fill in an id. In doubt it has every candidate, so that different calls never share one."""
+        arguments = [*args, *kwargs.values()]
+        candidates = self._candidates(template, name, args, kwargs)
+        if not candidates:  # A decorator can compute the value from any argument.
+            values = self._by_signature(args, kwargs)
+            if self._is_missing(template, name, values):
+                return None
+            return self._format("{}", [sorted(values.items())], {}, arguments)
+        texts = []
+        misfits = []
+        for values in candidates:
+            try:
+                if self._is_missing(template, name, values):
+                    return None
+                texts.append(self._format(template, numbered_values(values), values, arguments))
+            except _MISFITS as error:
+                misfits.append(error)
+        if not texts:
+            raise misfits[0]
+        if "" in texts:
+            return None
+        return texts[0] if len(set(texts)) == 1 else ascii(texts)
+
+    def _is_missing(self, template: str, name: str, values: Mapping[str, Any]) -> bool:
+        """Whether every field of an id is None. The text "None" would make duplicates of all such calls."""
+        are_none = [value is None for value in field_values(template, values)]
+        if any(are_none) and not is_single_field(template):
+            _warn_of_none(self.function, self.name, name, is_missing=all(are_none))
+        return all(are_none)
+
+    def _candidates(
+        self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> list[dict[str, Any]]:
+        """Return the values that the template may mean; none if only a decorator knows them."""
+        fields = arguments_in(template, name)
+        try:
+            candidates = candidate_values(
+                self.function, fields, args, kwargs, takes_context=self.takes_context
+            )
+        except SuppliedArgument:
+            candidates = []
+        if len(candidates) != 1:
+            _warn_of_decorator(self.function, self.name)
+        return candidates
+
+    def _by_signature(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the values by name and by number, as if the task had no decorator."""
+        bound = self._signature().bind_partial(*args, **kwargs)
+        bound.apply_defaults()
+        numbered = {str(position): value for position, value in enumerate(bound.args)}
+        return {**numbered, **bound.arguments, **kwargs}
 
     def _format(
         self, template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]
@@ -160,31 +226,23 @@ def _signature_of_calls(function: Callable[..., Any], takes_context: bool) -> Si
     return Signature(parameters[1:] if takes_context else parameters)
 
 
-def _fields(template: object, name: str) -> list[str]:
-    """The arguments that a template names. Raises: InvalidArgument."""
-    if template is None or callable(template) or (template and isinstance(template, bytes)):
-        return []
-    if not template or not isinstance(template, str):
-        raise InvalidArgument(
-            f'{name} is text such as "order-{{order_id}}", or a function, not {shown(template)}'
-        )
-    try:
-        return _arguments_in(template)
-    except ValueError as error:
-        raise InvalidArgument(f"{name} {shown(template)} is not valid: {error}") from None
+@lru_cache(1024)
+def _warn_of_decorator(_function: object, task_name: str) -> None:
+    log.warning(
+        "a decorator of %s may move or supply the arguments that its templates name. So its key "
+        "follows the signature, and a repeated call may run again. Pass those arguments by "
+        "keyword, or replace each template by a function",
+        task_name,
+    )
 
 
 @lru_cache(1024)
-def _arguments_in(template: str) -> list[str]:
-    """Raises: ValueError."""
-    found = _replacement_fields(template)
-    positions = itertools.count()
-    return [re.split(r"[.\[]", field)[0] or str(next(positions)) for field in found]
-
-
-def _replacement_fields(template: str) -> Iterator[str]:
-    """It includes those in a format, such as the width in "{id:0{width}}"."""
-    for _, field, format_spec, _ in Formatter().parse(template):
-        if field is not None:
-            yield field
-            yield from _replacement_fields(format_spec or "")
+def _warn_of_none(_function: object, task_name: str, option: str, *, is_missing: bool) -> None:
+    log.warning(
+        "the %s of %s has only None in its fields, so such a call is never a duplicate"
+        if is_missing
+        else "the %s of %s has None in a field, so calls that agree in the other fields are "
+        "duplicates. If they are not, replace the template by a function that returns None",
+        option,
+        task_name,
+    )

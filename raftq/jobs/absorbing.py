@@ -1,0 +1,134 @@
+"""Decides whether a waiting unique job does the work of a later call. In doubt, it does not.
+
+The cluster's sender, a batch and the testing mode share these rules:
+1. The job is not too late: it is due no later than the call, and has at least its priority. A job
+   that waits for a retry counts as due, or else a failing task would pile up jobs.
+2. The job is not too early: it has the call's `deliver_at`, or at least its delay. So equal delays
+   gather changes, but a job for now does not replace one for tomorrow.
+3. The job has the call's key, and in a queue ordered by key it is that key's newest. Otherwise the
+   call's work would be done before an earlier job of its key.
+"""
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple, Self
+
+import msgspec
+
+from raftq.client.results import MessageStatus
+from raftq.jobs.core.queues import Outgoing
+from raftq.jobs.core.task_options import log
+from raftq.jobs.definitions import Registry
+
+JOBS_COMPARED_MAX: Final = 16
+"""A call is compared with this many of its value's latest jobs, so calls for now and for later can alternate."""
+
+
+class QueueRules(NamedTuple):
+    """The options of a queue that decide when its jobs run. Times are seconds, and 0 is none."""
+
+    is_ordered: bool
+    delay: float
+    message_ttl: float = 0.0
+
+
+class Terms(msgspec.Struct, frozen=True, kw_only=True):
+    """What a unique call asks for. Tokens store it as JSON, so its fields keep their names."""
+
+    value: str | None
+    key: str | None
+    """A hash of the key."""
+    priority: int
+    due: float
+    delay: float | None
+    """None if `due` is a `deliver_at` that was still to come."""
+
+    @classmethod
+    def of(cls, outgoing: Outgoing, queue: QueueRules, now: float) -> Self:
+        deliver_at = outgoing.call.run_after if outgoing.delay is None else None
+        delay: float | None
+        if deliver_at is None:
+            delay = outgoing.delay or queue.delay
+            due = now + delay
+        else:
+            delay = None if deliver_at > now else 0.0
+            due = max(deliver_at, now)
+        return cls(
+            value=outgoing.unique,
+            key=None if outgoing.key is None else hashlib.sha256(outgoing.key).hexdigest()[:32],
+            priority=outgoing.call.priority,
+            due=due,
+            delay=delay,
+        )
+
+    def cover(self, call: "Terms") -> bool:
+        """Whether a job with these terms suits a later call."""
+        if (self.value, self.key) != (call.value, call.key) or self.priority < call.priority:
+            return False
+        if call.delay is None:
+            return self.delay is None and self.due == call.due
+        if self.delay == call.delay:  # The clocks of the two senders need not agree.
+            return True
+        return self.due <= call.due and (self.delay or 0) >= call.delay
+
+
+def choose_job(newest_first: Sequence[Terms], call: Terms, queue: QueueRules) -> int | None:
+    """Return the position of the job that absorbs the call if it still waits."""
+    for position, job in enumerate(newest_first):
+        if job.cover(call):
+            return position
+        if queue.is_ordered and call.key is not None and job.key == call.key:
+            break
+    return None
+
+
+def is_in_time(status: MessageStatus, call: Terms, *, tolerance: float) -> bool:
+    """Apply rules 1 and 2 to a waiting job of which only the status is known."""
+    if status.until is None or status.delivery_count:
+        return call.delay == 0
+    if call.delay is None and status.until < call.due - tolerance:
+        return False
+    return status.until <= call.due + tolerance
+
+
+def may_be_overtaking(tasks: Registry, outgoing: Outgoing, queue: QueueRules) -> bool:
+    """Whether a job of another task may be the newest of the call's key. Nothing records that."""
+    if outgoing.key is None or not queue.is_ordered:
+        return False
+    others = tasks.others_with_keys(outgoing.queue_name, outgoing.call.task)
+    if others:
+        advise_own_queue(tasks, outgoing.call.task, others[0])
+    return bool(others)
+
+
+@lru_cache(256)
+def advise_own_queue(_tasks: Registry, name: str, other_name: str) -> None:
+    """Warn once for each application."""
+    log.warning(
+        "%s is unique, but its calls with a key each make a job, so that none runs before an "
+        "earlier job of %s with that key. If they need no common order, give it a queue of its own",
+        name,
+        other_name,
+    )
+
+
+def originals_in_batch(
+    calls: Mapping[int, Outgoing], queue: QueueRules, now: float
+) -> dict[int, int]:
+    """Map the position of each call to one queue to that of the call that absorbs it, or else to itself."""
+    originals = {}
+    position_of: dict[Terms, int] = {}
+    newest_of_key: dict[bytes | None, int] = {}
+    for position, call in calls.items():
+        original = position
+        if call.unique is not None:
+            terms = Terms.of(call, queue, now)
+            earlier = position_of.get(terms, position)
+            if newest_of_key.get(call.key, earlier) == earlier:
+                original = earlier
+            position_of[terms] = original
+        if queue.is_ordered and call.key is not None:
+            newest_of_key[call.key] = original
+        originals[position] = original
+    return originals

@@ -1,0 +1,21 @@
+"""Refuses a call that is too large for its queue, before it is sent."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from raftq.client.encryption import OVERHEAD_BYTES
+from raftq.jobs.core.queues import Outgoing, check_size
+from raftq.jobs.on_failure import check_failure_size
+
+_TOKEN_BYTES: Final = len(',"dedup_id":""') + 32
+
+
+def check_call_size(outgoing: Outgoing, options: Mapping[str, Any]) -> None:
+    """Check the call as a queue with these options will get it. Raises: MessageTooLarge."""
+    added_bytes = 0
+    if outgoing.unique is not None:
+        added_bytes += _TOKEN_BYTES
+    if options.get("encrypted"):
+        added_bytes += OVERHEAD_BYTES
+    check_size(outgoing.body, options.get("max_message_bytes"), added_bytes=added_bytes)
+    check_failure_size(outgoing, options)

@@ -1,0 +1,113 @@
+"""Stores the tokens of unique jobs in the log of results.
+
+A token's body is its text and the layout of its call. Released senders fail on a longer body, so all else
+is in headers.
+"""
+
+import hashlib
+import json
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from raftq.calls.format import Call
+from raftq.client.client import BaseClient
+from raftq.client.message import BaseMessage
+from raftq.jobs.absorbing import Terms
+from raftq.jobs.core.arguments import misfit_before_call
+from raftq.jobs.definitions import Definition
+
+_LAYOUT_BYTES_MAX: Final = 4_096
+_TERMS_HEADER: Final = "unique-terms"
+_TYPES_HEADER: Final = "unique-types"
+
+
+class Token(NamedTuple):
+    """The dedup id of a unique job, and what is known of the call that has made the job."""
+
+    text: str
+    written_at: float
+    layout: str
+    """JSON with the number of positional arguments and the names of the others; "" if they are too many."""
+    terms: Terms | None
+    """None in a token of release 0.7.0."""
+    types: str
+    """A digest of the arguments' annotations; "" for plain JSON, or if the sender did not note them."""
+
+    def fits(self, task: Definition, new_call: Call) -> bool:
+        """Whether this version of the task could run the token's job."""
+        if task.is_remote:
+            return not _has_classes(new_call) or self.types == _types_of(new_call, task)
+        if not self.layout:
+            return not _has_classes(new_call)
+        positional, names = json.loads(self.layout)
+        call = Call(task=task.name, args=[None] * positional, kwargs=dict.fromkeys(names))
+        if misfit_before_call(task, call, may_lack_arguments=False):
+            return False
+        if not self.types:
+            return not _has_classes(new_call)
+        return self.types == task.types_digest(call)
+
+
+def new_token(call: Call, terms: Terms, task: Definition, now: float) -> Token:
+    """Return the token for a job of this call."""
+    assert call.id is not None
+    layout = json.dumps([len(call.args), list(call.kwargs)])
+    if len(layout) > _LAYOUT_BYTES_MAX:
+        layout = ""
+    return Token(call.id, now, layout, terms, _types_of(call, task))
+
+
+def _types_of(call: Call, task: Definition) -> str:
+    """Return the `types` of a token. The sender of a remote task knows only its values' classes."""
+    if not task.is_remote:
+        return task.types_digest(call) if call.typed_arguments or call.hinted_arguments else ""
+    if not _has_classes(call):
+        return ""
+    digests = [shape["digest"] for shape in call.shapes or ()]
+    return hashlib.sha256(ascii(digests).encode()).hexdigest()[:16]
+
+
+def _has_classes(call: Call) -> bool:
+    """Whether an argument may be of a class that a deploy can change. A `UUID`, for one, is text."""
+    places = [*(call.typed_arguments or ()), *(call.hinted_arguments or ())]
+    values = [call.args[each] if isinstance(each, int) else call.kwargs[each] for each in places]
+    return not all(isinstance(value, str) for value in values)
+
+
+class History(NamedTuple):
+    """The latest tokens under one key of the log, and that key's version."""
+
+    newest_first: list[Token]
+    version: int | None
+
+
+class TokenLog:
+    """Reads and appends tokens. Its methods raise `RaftqError`."""
+
+    def __init__(self, client: BaseClient[Any], name: str) -> None:
+        self._client = client
+        self._name = name
+
+    async def read(self, key: bytes, limit: int) -> History:
+        found = await self._client.read_key(self._name, key, limit=limit, reverse=True)
+        return History([_token_in(message) for message in found.messages], found.version)
+
+    async def append(self, key: bytes, token: Token, *, after: History | None) -> None:
+        """Raises: Conflict if the key has a token that is newer than `after`."""
+        terms = msgspec.json.encode(token.terms).decode()
+        await self._client.append(
+            self._name,
+            [f"{token.text} {token.layout}".encode()],
+            keys=key,
+            headers={_TERMS_HEADER: terms, _TYPES_HEADER: token.types},
+            expected_versions=None if after is None else {key: after.version},
+        )
+
+
+def _token_in(message: BaseMessage) -> Token:
+    text, _, layout = message.body.decode().partition(" ")
+    header = message.headers.get(_TERMS_HEADER)
+    terms = msgspec.json.decode(header, type=Terms) if isinstance(header, str) else None
+    types = str(message.headers.get(_TYPES_HEADER, ""))
+    return Token(text, message.timestamp, layout, terms, types)

@@ -1,0 +1,274 @@
+"""A unique job absorbs only the calls whose work it does: on a node, and in the testing mode."""
+
+import enum
+import random
+import time
+from contextlib import nullcontext
+from dataclasses import make_dataclass
+from typing import NamedTuple
+from unittest.mock import patch
+
+import jobs_world as world
+import pytest
+import time_machine
+
+from raftq.calls.format import decode
+from raftq.calls.ids import JobId
+from raftq.embedded.testing import ControlledCluster
+from raftq.jobs import Jobs
+from raftq.jobs.unique import UniqueSender
+
+cluster, client, prefix = world.cluster, world.client, world.prefix
+create, jobs = world.create, world.jobs
+
+pytestmark = pytest.mark.cluster
+HOUR = 3600
+
+
+def declare(jobs, name="sync", **options):
+    return jobs.task(name=name, **options)(lambda account, part=None: None)
+
+
+def send(jobs, calls, *, is_batch=False):
+    """Return the id of each call's job."""
+    if not is_batch:
+        return [task.enqueue(*args).id for task, *args in calls]
+    with jobs.batch() as batch:
+        for task, *args in calls:
+            batch.add(task, *args)
+    return [job.id for job in batch.jobs]
+
+
+@pytest.fixture(params=["node", "node batch", "testing", "testing batch"])
+def originals(request):
+    def originals(jobs, calls):
+        """Return for each call the position of the first one that has its job."""
+        with jobs.testing() if "testing" in request.param else nullcontext():
+            ids = send(jobs, calls, is_batch="batch" in request.param)
+        return list(map(ids.index, ids))
+
+    return originals
+
+
+def test_calls_for_different_times_each_gather_in_their_own_job(jobs, originals):
+    now = declare(jobs, unique="{account}")
+    noon = time.time() + 5 * HOUR
+    tasks = [now.using(delay="1d"), now, now.using(delay="1h")]
+    tasks += [now.using(deliver_at=noon), now.using(deliver_at=noon + 1)]
+    calls = [(task, 7) for task in [*tasks, *tasks, now.using(deliver_at=noon - 6 * HOUR)]]
+    assert originals(jobs, calls) == [0, 1, 2, 3, 4] * 2 + [1]
+
+
+def test_an_urgent_call_does_not_wait_with_a_lower_priority(jobs, originals):
+    task = declare(jobs, unique="{account}")
+    calls = [(task.using(priority=priority), 7) for priority in (0, 90, 90, 50)]
+    assert originals(jobs, calls) == [0, 1, 1, 1]
+
+
+def test_the_delay_of_a_queue_gathers_calls(create, originals):
+    jobs = create(queue_options={"delay": "1h"})
+    task = declare(jobs, unique="{account}")
+    assert originals(jobs, [(task, 7), (task, 7), (task.using(delay="1m"), 7)]) == [0, 0, 2]
+
+
+@pytest.mark.parametrize("rival", ["declared", "given", "remote"])
+def test_no_call_passes_another_task_with_its_key(jobs, originals, rival, caplog):
+    total = declare(jobs, key="{account}", unique="{account}")
+    book = {
+        "declared": lambda: declare(jobs, "book", key="{account}"),
+        "given": lambda: declare(jobs, "book").using(key=7),
+        "remote": lambda: jobs.remote("book", key="{0}"),
+    }[rival]()
+    assert originals(jobs, [(book, 7), (total, 7)] * 2) == [0, 1, 2, 3]
+    assert caplog.text.count("a queue of its own") == 1
+
+
+def test_no_call_passes_another_value_with_its_key(jobs, originals):
+    task = declare(jobs, key="{account}", unique="{part}")
+    calls = [(7, 7), (7, 7), (7, 1), (7, 7), (8, 7), (7, 7), (7, None), (7, 7)]
+    assert originals(jobs, [(task, *args) for args in calls]) == [0, 0, 2, 3, 4, 3, 6, 7]
+
+
+def test_a_key_that_is_only_a_tenant_keeps_no_order(create, originals):
+    jobs = create(queue_options={"fair": True})
+    total = declare(jobs, key="{account}", unique="{account}")
+    book = declare(jobs, "book", key="{account}")
+    assert originals(jobs, [(total, 7), (book, 7), (total, 7)]) == [0, 1, 0]
+
+
+def test_a_job_that_a_slow_sender_follows_is_not_its_keys_newest(create, monkeypatch):
+    slow, fast = (declare(create(), key="{account}", unique="{part}") for _ in range(2))
+    sent = []
+
+    async def send_late(self, *arguments):
+        monkeypatch.undo()
+        sent.append(await fast.aenqueue(7, "fast"))
+        return await self._send_with(*arguments)
+
+    monkeypatch.setattr(UniqueSender, "_send_with", send_late)
+    slow.enqueue(7, "slow")
+    assert fast.enqueue(7, "fast").id != sent[0].id
+
+
+@pytest.mark.parametrize(("pause", "is_absorbed"), [("5m", True), ("2h", False)])
+def test_a_retrying_job_absorbs_unless_it_expires_first(create, client, prefix, pause, is_absorbed):
+    task = declare(create(queue_options={"message_ttl": "1h"}), unique="{account}")
+    first = task.using(delay="1ms").enqueue(7)
+    client.nack(client.receive(f"{prefix}default", wait=30), delay=pause)
+    assert (task.enqueue(7).id == first.id) == is_absorbed
+
+
+def enqueue_typed(jobs, value, *, is_batch=False, is_remote=False, **options):
+    def run(value: type(value)): ...
+
+    task = jobs.remote("run", **options) if is_remote else jobs.task(name="run", **options)(run)
+    return send(jobs, [(task, value)], is_batch=is_batch)[0]
+
+
+def test_a_job_whose_class_has_changed_absorbs_no_call(create):
+    old = make_dataclass("Order", [("id", int), ("note", str)])(7, "")
+    new = make_dataclass("Order", [("id", int)])(7)
+    ids = [enqueue_typed(create(), each, unique="{value.id}") for each in (old, old, new, new)]
+    assert list(map(ids.index, ids)) == [0, 0, 2, 2]
+
+
+OldAction = enum.IntEnum("Action", "CREATE REMIND")
+NewAction = enum.IntEnum("Action", "CREATE DELETE REMIND")
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize("is_batch", [False, True])
+@pytest.mark.parametrize("option", ["unique", "dedup_id"])
+def test_a_member_that_takes_over_a_number_is_no_duplicate(create, option, is_batch, is_remote):
+    members = OldAction.REMIND, OldAction.REMIND, NewAction.DELETE, NewAction.DELETE
+    options = {option: "{0}", "is_batch": is_batch, "is_remote": is_remote}
+    ids = [enqueue_typed(create(), each, **options) for each in members]
+    assert list(map(ids.index, ids)) == [0, 0, 2, 2]
+
+
+def test_a_member_that_keeps_its_number_keeps_its_id(create):
+    first = enqueue_typed(create(), OldAction.CREATE, dedup_id="{value}")
+    assert enqueue_typed(create(), NewAction.CREATE, dedup_id="{value}") == first
+
+
+class Drawn(NamedTuple):
+    """A call of the twin test. Times are hours from its start."""
+
+    hour: int
+    task: str
+    args: tuple[int, int]
+    priority: int
+    delay: int
+    is_planned: bool
+
+
+class Run(NamedTuple):
+    hour: int
+    number: int
+    args: tuple[int, int]
+    priority: int
+
+
+class Twin:
+    """An application, with the job of each call and the run of each job."""
+
+    def __init__(self, url, name, *, key, unique, has_rival, message_ttl):
+        self.queue = f"{name}.default"
+        self.jobs = Jobs(url, queue_prefix=f"{name}.", queue_options={"message_ttl": message_ttl})
+        self.tasks = {
+            "sync": declare(self.jobs, key=key, unique=unique),
+            "book": declare(self.jobs, "book", key=key if has_rival else None),
+        }
+        self.ids = []
+        self.runs = {}
+
+    def send(self, calls, start, *, is_batch):
+        prepared = []
+        for call in calls:
+            # Everything is due well between two hours, so the test's own speed does not matter.
+            seconds = max(call.delay - 0.5, 0) * HOUR
+            timing = {"delay": seconds}
+            if call.is_planned:
+                timing = {"deliver_at": start + call.hour * HOUR + seconds}
+            task = self.tasks[call.task].using(priority=call.priority, **timing)
+            prepared.append((task, *call.args))
+        self.ids += send(self.jobs, prepared, is_batch=is_batch)
+
+    def work(self, client, hour):
+        while messages := client.receive(self.queue, max_messages=100, wait=0):
+            for message in messages:
+                call = decode(message.body)
+                run = Run(hour, len(self.runs), tuple(call.args), call.priority)
+                self.runs[str(JobId.of(call, message))] = run
+            client.ack(messages)
+
+
+def draw_calls(choose, hour):
+    calls = []
+    for _ in range(8):
+        call = Drawn(
+            hour=hour,
+            task=choose.choice(["sync"] * 4 + ["book"]),
+            args=(choose.randrange(2), choose.randrange(2)),
+            priority=choose.choice([0, 0, 60]),
+            delay=choose.choice([0, 0, 0, 1, 2, 3, 4]),
+            is_planned=choose.random() < 0.4,
+        )
+        calls += [call] * choose.randint(1, 2)
+    return calls
+
+
+def run_twins(cluster, twins, choose):
+    """Send the same calls to both, run all that is due each hour, and return the calls."""
+    calls = []
+    start = time.time()
+    with (
+        cluster.client() as client,
+        time_machine.travel(start) as clock,
+        patch("raftq.env.clock._wall_nanos", time.time_ns),
+    ):
+        for hour in range(10):
+            drawn = draw_calls(choose, hour) if hour < 5 else []
+            calls += drawn
+            is_batch = hour == 0 or choose.random() < 0.3
+            for twin in twins:
+                twin.send(drawn, start, is_batch=is_batch)
+                twin.work(client, hour)
+            clock.shift(HOUR)
+            cluster.advance(0)
+    return calls
+
+
+@pytest.mark.campaign("seed")
+@pytest.mark.parametrize("seed", range(1, 11))
+@pytest.mark.parametrize("message_ttl", [None, 3.25 * HOUR])
+@pytest.mark.parametrize(
+    ("key", "has_rival"),
+    [(None, False), ("{account}-{part}", False), ("{account}", False), ("{account}", True)],
+)
+def test_unique_does_all_that_a_twin_without_it_does(tmp_path, seed, key, has_rival, message_ttl):
+    options = {"key": key, "has_rival": has_rival, "message_ttl": message_ttl}
+    with ControlledCluster(data=tmp_path) as cluster:
+        plain = Twin(cluster.url, "plain", unique=None, **options)
+        unique = Twin(cluster.url, "unique", unique="{account}-{part}", **options)
+        try:
+            calls = run_twins(cluster, [plain, unique], random.Random(seed))
+        finally:
+            plain.jobs.close()
+            unique.jobs.close()
+    last_of_key = {}
+    for call, plain_id, unique_id in zip(calls, plain.ids, unique.ids, strict=True):
+        if plain_id not in plain.runs:
+            assert message_ttl
+            continue
+        assert unique_id in unique.runs, call
+        run = unique.runs[unique_id]
+        earliest = call.hour + (call.delay if call.is_planned else min(call.delay, 1))
+        assert earliest <= run.hour <= plain.runs[plain_id].hour, call
+        assert run.args == call.args
+        assert run.priority >= call.priority
+        if key and (has_rival or call.task == "sync"):
+            own_key = key.format(account=call.args[0], part=call.args[1])
+            assert run.number >= last_of_key.get(own_key, 0), call
+            last_of_key[own_key] = run.number
+    assert len(set(unique.ids)) < len(calls)
