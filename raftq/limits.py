@@ -286,8 +286,8 @@ MAX_DELIVERY_RATE = 1_000_000
 MAX_DELIVERY_BURST = 1_000_000
 """The highest `delivery_burst` and `delivery_burst_per_key`. A burst is at most a year's worth."""
 MAX_SUBSCRIBE_RANGES = 10_000
-"""Separate ranges of delayed or finished messages that a new subscription starts with. Above it, an ordered
-or bounded queue without removed messages refuses the subscription, and another adds them in steps."""
+"""Separate ranges of delayed or finished messages that a new subscription starts with. Above it, they are
+added in steps. An ordered, fair or bounded queue needs feature level 8 for that."""
 MAX_RECONFIGURED_MESSAGES = 10_000
 """Messages with their own timer or ordered by key, above which a queue cannot switch to SQS semantics, and an
 SQS FIFO queue cannot change its delay or semantics."""

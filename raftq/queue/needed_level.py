@@ -5,6 +5,7 @@ older tools cannot replay the log afterwards, and cheap, since they are tested a
 """
 
 from raftq import levels
+from raftq.queue.consuming import bulk_expiry
 from raftq.queue.state.group import State
 
 
@@ -12,4 +13,6 @@ def needed_rule(state: State) -> levels.Rule | None:
     """A rule that the group's queues need, and that is not active."""
     if not state.has(levels.FULL_KEY_SCANS) and state.scans.is_window_too_small():
         return levels.FULL_KEY_SCANS
+    if not state.has(levels.BULK_EXPIRY) and bulk_expiry.is_far_behind(state):
+        return levels.BULK_EXPIRY
     return None

@@ -8,6 +8,7 @@ aligned, so that each is visited once, in whatever order the ticks and receives 
 from collections.abc import Iterable
 from typing import Final
 
+from raftq.limits import SECOND
 from raftq.queue.consuming.requeueing import expire
 from raftq.queue.effects import Effect
 from raftq.queue.state.group import State
@@ -19,12 +20,14 @@ ACTIVATING_ENTRIES = 4_096
 """This many overdue expiry times in a group hold up receives for about a second, which is worth a level."""
 OFFSETS_PER_WORK: Final = 4
 """Expiring this many neighbours costs as much as one span on its own."""
+_RECOUNT_MICROS: Final = SECOND // 2
+"""Counting visits every active partition, which is too much for every entry."""
 
 
 def is_far_behind(state: State) -> bool:
     """Whether the last tick has left so many expiries overdue that the group needs this rule."""
     ticked = state.shared.unfinished_tick
-    if not ticked:
+    if not ticked or ticked < state.expiries_counted_at + _RECOUNT_MICROS:
         return False
     missing = ACTIVATING_ENTRIES
     for partition in state.activity.active.values():
@@ -32,6 +35,8 @@ def is_far_behind(state: State) -> bool:
             # A schedule may still list finished messages, which hold up nothing.
             if schedule and (most := min(missing, partition.backlog.messages)):
                 missing -= schedule.count_due(cutoff, most)
+    if missing:
+        state.expiries_counted_at = ticked
     return not missing
 
 

@@ -122,6 +122,7 @@ class State:
         "apply_cost",
         "crowded",
         "deadlines",
+        "expiries_counted_at",
         "guests",
         "journal",
         "lacks_epochs",
@@ -148,6 +149,8 @@ class State:
         self.lacks_epochs = False
         self.rows_checked = 0
         """These two tell the leader when to propose a cleanup. Not replicated."""
+        self.expiries_counted_at = 0
+        """The log time at which the leader last found few expiries overdue. Not replicated."""
         self.journal: list[Change] | None = None
         self.partitions: dict[tuple[int, int], Partition] = {}
         self.queues: dict[int, list[Partition]] = {}
