@@ -179,6 +179,7 @@ nav:
       - Certificates and TLS errors: reference/tls.md
       - The Helm chart: reference/kubernetes.md
       - Memory, disk and other resources: reference/resources.md
+      - Bounds on deep queues: reference/bounds.md
       - Backup and standby behavior: reference/backup.md
       - Federation behavior: reference/federation.md
   - Internals:
