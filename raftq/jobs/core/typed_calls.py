@@ -115,7 +115,7 @@ def _write_checked(
     if not hints:
         check_without_annotation(value, is_extended=is_extended)
         return data, inferred_shape(data, value, is_extended=is_extended)
-    received = read(_through_json(data), *hints, is_extended=is_extended)
+    received = read(data, *hints, is_extended=is_extended)
     try:
         check_same(value, received)
     except Misfit:
@@ -129,7 +129,7 @@ def _hinted_shape(value: Any, hints: Sequence[Hint]) -> _ShapeJson | None:
     if not hints:
         return inferred_shape(value, value, is_extended=False)
     with suppress(Exception):
-        received = read(_through_json(value), *hints)
+        received = read(json.loads(json.dumps(value)), *hints)
         if kind_of(received) != PLAIN:
             check_same(value, received)
             return shape_to_send(value, hints, is_extended=False)
@@ -158,10 +158,6 @@ def _read_unchanged(data: Any, sent: Shape, hints: Sequence[Hint]) -> Any:
         return read(data, *telling_hints(hints), is_extended=sent.is_extended)
     except Exception as error:
         raise InvalidValue(_problem(error)) from None
-
-
-def _through_json(data: Any) -> Any:
-    return json.loads(json.dumps(data))
 
 
 def _hints(functions: _Functions, call: Call, place: _Place) -> Sequence[Hint]:

@@ -1,10 +1,19 @@
 """Writes and reads pydantic's models through their own methods."""
 
-import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from datetime import datetime
+from functools import partial
 from typing import Any, Final
 
-from raftq.jobs.values.kinds import cached_by_class, field_names, fields_of, is_model, is_record
+from raftq.jobs.values.kinds import (
+    JSON_SCALARS,
+    WRITTEN_AS_TEXT,
+    cached_by_class,
+    field_names,
+    fields_of,
+    is_model,
+    is_record,
+)
 from raftq.jobs.values.model_classes import constant_defaults, reads_field_names
 from raftq.jobs.values.refusals import CONVERT, MAKE_VALID, Misfit
 
@@ -12,57 +21,60 @@ UNSET_KEY: Final = "$unset"
 """Lists the fields that nobody has set. Without it, a task that applies `model_dump(exclude_unset=True)`
 would overwrite data with defaults."""
 
-_ENCODER: Final = json.JSONEncoder(check_circular=False)
+_WITHOUT_PARTS: Final = JSON_SCALARS | {datetime, *WRITTEN_AS_TEXT}
 
 
-def write_model(model: Any, *, is_exact: bool, omits_defaults: bool) -> Any:
-    """The JSON form of a model.
+def model_writer(cls: Any, *, is_exact: bool, omits_defaults: bool) -> Callable[[Any], Any]:
+    """The function that gives the JSON form of this class's models.
 
     pydantic does not validate a default, but would validate its JSON. `omits_defaults` avoids that.
     """
-    options = {"exclude": _unset_defaults(model)} if omits_defaults else {}
-    by_alias = not reads_field_names(type(model))
-    try:
-        data = model.model_dump(
-            mode="json", by_alias=by_alias, round_trip=True, warnings=False, **options
-        )
-    except ValueError as error:
-        raise Misfit(str(error), CONVERT) from error
-    if is_exact and isinstance(data, dict):
-        for path, inner in _models_in(model, "", []):
-            if unset := _declared(type(inner)) - inner.model_fields_set:
-                data.setdefault(UNSET_KEY, {})[path] = sorted(unset)
-    return data
+    by_alias = not reads_field_names(cls)
+    dump = partial(cls.model_dump, mode="json", by_alias=by_alias, round_trip=True, warnings=False)
+
+    def write_model(model: Any) -> Any:
+        try:
+            data = dump(model, exclude=_unset_defaults(model)) if omits_defaults else dump(model)
+        except ValueError as error:
+            raise Misfit(str(error), CONVERT) from error
+        if is_exact and isinstance(data, dict):
+            for path, inner in _models_in(model, "", []):
+                if unset := _declared(type(inner)) - inner.__pydantic_fields_set__:
+                    data.setdefault(UNSET_KEY, {})[path] = sorted(unset)
+        return data
+
+    return write_model
 
 
-def read_model(data: Any, cls: Any, *, is_json: bool = True) -> Any:
-    """Validate a model. Without `is_json`, some parts of `data` are values already.
+def model_reader(cls: Any, *, is_json: bool) -> Callable[[Any], Any]:
+    """The function that validates this class's models. Without `is_json`, some parts are values already.
 
-    Raises:
-        Misfit: It quotes no values, because the error of a job is stored in the clear.
+    Its `Misfit` quotes no values, because the error of a job is stored in the clear.
     """
-    unset = {}
-    if isinstance(data, dict) and UNSET_KEY in data:
-        data = dict(data)
-        unset = data.pop(UNSET_KEY)
+    from pydantic_core import ValidationError, to_json  # noqa: PLC0415 - it comes with the model.
+
     options = {"by_name": True} if reads_field_names(cls) else {}
-    try:
-        if is_json:
-            model = cls.model_validate_json(_ENCODER.encode(data), **options)
-        else:
-            model = cls.model_validate(data, strict=False, **options)
-    except ValueError as error:
-        if not hasattr(error, "errors"):
-            raise
-        first = error.errors()[0]
-        place = ".".join(map(str, [cls.__name__, *first["loc"]]))
-        raise Misfit(f"{place}: {first['msg']}", MAKE_VALID) from None
-    if len(unset) == 1 and "" in unset:
-        model.model_fields_set.difference_update(unset[""])
-    elif unset:
-        for path, inner in _models_in(model, "", []):
-            inner.model_fields_set.difference_update(unset.get(path, ()))
-    return model
+    validate_json = partial(cls.model_validate_json, **options)
+    validate = partial(cls.model_validate, strict=False, **options)
+
+    def read_model(data: Any) -> Any:
+        unset = None
+        if isinstance(data, dict) and UNSET_KEY in data:
+            data = data.copy()
+            unset = data.pop(UNSET_KEY)
+        try:
+            model = validate_json(to_json(data).decode()) if is_json else validate(data)
+        except ValidationError as error:
+            first = error.errors()[0]
+            place = ".".join(map(str, [cls.__name__, *first["loc"]]))
+            raise Misfit(f"{place}: {first['msg']}", MAKE_VALID) from None
+        if unset:
+            is_only_outermost = len(unset) == 1 and "" in unset
+            for path, inner in [("", model)] if is_only_outermost else _models_in(model, "", []):
+                inner.__pydantic_fields_set__.difference_update(unset.get(path, ()))
+        return model
+
+    return read_model
 
 
 @cached_by_class
@@ -85,6 +97,9 @@ def _models_in(value: Any, path: str, found: list[tuple[str, Any]]) -> list[tupl
     """Add the models in a value to `found`, with their paths, and return it."""
     if is_model(type(value)):
         found.append((path, value))
+        is_flat = _WITHOUT_PARTS.issuperset(map(type, value.__dict__.values()))
+        if is_flat and not value.__pydantic_extra__:
+            return found
     for key, item in _entries(value):
         if _may_hold_model(type(item)):
             _models_in(item, f"{path}/{key}", found)
