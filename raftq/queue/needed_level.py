@@ -11,7 +11,7 @@ from raftq.queue.state.group import State
 
 def needed_rule(state: State) -> levels.Rule | None:
     """A rule that the group's queues need, and that is not active."""
-    if not state.has(levels.FULL_KEY_SCANS) and state.scans.is_window_too_small():
+    if not state.has(levels.FULL_KEY_SCANS) and state.scans.may_miss_messages():
         return levels.FULL_KEY_SCANS
     if not state.has(levels.BULK_EXPIRY) and bulk_expiry.is_far_behind(state):
         return levels.BULK_EXPIRY

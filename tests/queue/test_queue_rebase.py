@@ -85,9 +85,9 @@ FIELDS = {
     "PerKeyQueue": (
         "_fifos",
         (
-            "_chosen_key _chosen_level _finished _heads _key_of _outstanding _ready_levels "
+            "_chosen_level _finished _heads _key_of _outstanding _ready_levels "
             "_successors _scheduled _scheduler _staged _staged_stop _taking "
-            "_taking_ranges _traits first last messages"
+            "_taking_starts _taking_stops _traits first last messages"
         ),
     ),
     "KeyFifos": ("_loose _stored", "_key_of _loose_tried _scheduled due messages"),
@@ -104,7 +104,7 @@ FIELDS = {
     "KeyRates": ("_empty _full_at _now", "rates"),
     "Throttle": ("full_at now", "limits"),
     "StoredFifos": ("_added rows", "_key_of _past_by_page past_spans starts"),
-    "MessageGroups": ("", "_available _is_chosen_retried _last_taken _taken"),
+    "MessageGroups": ("", "_available _chosen _last_taken _taken"),
     "Turns": ("", "_first _key_at _later _next _numbers"),
 }
 """By class: the fields with log times, which `Shift` converts, and the timeless ones."""

@@ -8,14 +8,19 @@ Replicas can differ in which part has a span, so no decision or digest may depen
 
 from bisect import insort
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from heapq import merge
 from itertools import chain, islice, repeat
 from typing import Any, Final
 
-from raftq.queue.ordering.key_runs import KeyRuns
+from raftq.queue.ordering.key_runs import KeyRuns, joined_ranges
 from raftq.queue.ordering.ready_queue import OFFSETS_END
-from raftq.queue.ordering.stored_fifos import StoredFifos, decoded_spans, has_past, spans_of
+from raftq.queue.ordering.stored_fifos import (
+    Following,
+    StoredFifos,
+    decoded_spans,
+    has_past,
+    spans_of,
+)
 from raftq.queue.ordering.traits import Column
 from raftq.queue.structures.chunks import Chunks, Steps, batches
 from raftq.queue.structures.combined import separate
@@ -114,36 +119,39 @@ class KeyFifos:
 
     # --- Removing -----------------------------------------------------------------------------
 
-    def head(self, key: int, start: int, follows_soon: Callable[[int, int], bool]) -> Span:
+    def head(self, key: int, start: int, following: Following) -> Span:
         """The key's first span, which begins at `start`.
 
-        If it is stored, the next few for which `follows_soon(start, their start)` holds are loaded with it.
+        If it is stored, the next few that `following` selects are loaded with it.
         """
         loose = self._loose.get(key)
         if loose and loose[0].start == start:
             return loose[0]
         has_room = self._loose_tried < 2 * LOOSE_MESSAGES and self.loose_messages < LOOSE_MAX
         most = _LOADED_TOGETHER if has_room else 1
-        for its_key, span in self._stored.take(start, most, partial(follows_soon, start)):
+        for its_key, span in self._stored.take(start, most, following):
             self._add_loose(its_key, span)
         return self._loose[key][0]
 
-    def cut_head(self, key: int, stop: int) -> int:
-        """Remove the due messages below `stop` from the span that `head` returned. Returns their start."""
+    def cut_head(self, key: int, stop: int) -> int | None:
+        """Remove the messages below `stop` from the span that `head` returned. Returns the key's new `first`.
+
+        The caller removes them from `due`, which is cheaper for a whole delivery at once.
+        """
         fifo = self._loose[key]
-        head = fifo[0]
-        if stop < head.stop:
-            fifo[0] = head._replace(start=stop)
-        elif len(fifo) > 1:
-            del fifo[0]
-        else:
-            del self._loose[key]
-        start = head.start
-        if head.delivery_count:
+        start, end, delivery_count, failures, history = fifo[0]
+        if delivery_count:
             self._loose_tried -= stop - start
         self.messages -= stop - start
-        self.due.remove(start, stop)
-        return start
+        if stop < end:
+            fifo[0] = Span(stop, end, delivery_count, failures, history)
+            return stop
+        del fifo[0]
+        if not fifo:
+            del self._loose[key]
+        if self._stored.starts.size:
+            return self.first(key)
+        return fifo[0].start if fifo else None
 
     def cut(self, start: int, stop: int, keys: Iterable[int]) -> list[Span]:
         """Remove and return the messages in [start, stop), in any order. `keys` includes all of theirs."""
@@ -164,8 +172,7 @@ class KeyFifos:
 
     def append(self, runs: KeyRuns, *, stores: bool) -> list[tuple[int, int]]:
         """Add new messages that follow all others. Returns the key and start of each FIFO that they begin."""
-        spans = as_spans(zip(runs.starts, runs.stops, repeat(0), repeat(0), repeat(())))
-        for part in joined(spans):
+        for part in joined_ranges(runs.starts, runs.stops):
             self._count(*part)
         loose = self._loose
         if stores:
@@ -174,6 +181,7 @@ class KeyFifos:
             return [(key, start) for key, start, is_first in added if is_first and key not in loose]
         begun = []
         starts = self._stored.starts
+        spans = as_spans(zip(runs.starts, runs.stops, repeat(0), repeat(0), repeat(())))
         for key, span in zip(runs.keys, spans, strict=True):
             if key in loose:
                 loose[key].append(span)

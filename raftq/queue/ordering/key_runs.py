@@ -42,3 +42,11 @@ def count_runs(key_of: Column, start: int, stop: int) -> int:
     """The number of runs in a range that is not empty."""
     keys = key_of.values(start, stop)
     return 1 + sum(map(ne, keys, keys[1:]))
+
+
+def joined_ranges(starts: list[int], stops: list[int]) -> list[tuple[int, int]]:
+    """Join each range with the next, if that begins where it ends."""
+    has_gap_after = list(map(ne, stops, starts[1:]))
+    lows = compress(starts, [True, *has_gap_after])
+    highs = compress(stops, [*has_gap_after, True])
+    return list(zip(lows, highs, strict=True))

@@ -32,12 +32,13 @@ _SCAN_MESSAGES: Final = 1_024
 class MessageGroups(PerKeyQueue):
     """A subscription's per-key FIFOs, served one key at a time."""
 
-    __slots__ = ("_available", "_is_chosen_retried", "_last_taken", "_taken")
+    __slots__ = ("_available", "_chosen", "_last_taken", "_taken")
 
     def __init__(self, traits: Traits, *, scheduled: RangeSet, finished: RangeSet) -> None:
         super().__init__(traits, scheduled=scheduled, finished=finished, levels=1)
         self._available = Turns()
-        self._is_chosen_retried = False
+        self._chosen = Span(0, 0, 0, 0, ())
+        """The last result of `head`."""
         self._taken: list[tuple[int, int, int]] = []
         """(key, start, stop) of the delivery that is being built."""
         self._last_taken: list[tuple[int, int, int]] = []
@@ -59,19 +60,19 @@ class MessageGroups(PerKeyQueue):
             return None
         start = self._fifos.first(key)
         assert start is not None, "an available key has a message"
-        span = self._due_head(key, start, self.messages)
-        self._chosen_key = key
-        self._is_chosen_retried = span.delivery_count > 0
-        return span
+        span = self._fifos.head(key, start, self._following)
+        self._chosen = self._deliverable_part(span, span.stop - start)
+        return self._chosen
 
     def take_head(self, stop: int) -> None:
-        key = self._chosen_key
-        if self._is_chosen_retried and not self._taken:
+        start = self._chosen.start
+        key = self._key_of.get(start)
+        if self._chosen.delivery_count and not self._taken:
             self._look_ahead()  # A key that keeps failing must not hide those behind its backlog.
-        start = self._fifos.cut_head(key, stop)
+        self._offer_at(key, self._fifos.cut_head(key, stop))
+        self._fifos.due.remove(start, stop)
         self.messages -= stop - start
         self._taken.append((key, start, stop))
-        self._offer(key)
 
     def take(self, count: int, taken: list[SpanFields]) -> int:
         del count, taken

@@ -20,10 +20,11 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heapreplace
 from itertools import chain, starmap
+from operator import and_
 from typing import Any, Final, NamedTuple
 
 from raftq.queue.ordering.key_fifos import KeyFifos
-from raftq.queue.ordering.key_runs import KeyRuns, count_runs, key_runs
+from raftq.queue.ordering.key_runs import KeyRuns, count_runs, joined_ranges, key_runs
 from raftq.queue.ordering.outstanding_keys import OutstandingKeys
 from raftq.queue.ordering.priorities import PriorityScheduler
 from raftq.queue.ordering.ready_queue import OFFSETS_END
@@ -62,7 +63,6 @@ class PerKeyQueue:
     """A subscription's per-key FIFOs, and the range not yet scanned into them."""
 
     __slots__ = (
-        "_chosen_key",
         "_chosen_level",
         "_fifos",
         "_finished",
@@ -76,7 +76,8 @@ class PerKeyQueue:
         "_staged_stop",
         "_successors",
         "_taking",
-        "_taking_ranges",
+        "_taking_starts",
+        "_taking_stops",
         "_traits",
         "first",
         "last",
@@ -101,11 +102,11 @@ class PerKeyQueue:
         self._successors = Successors(traits.keys)
         self._taking: list[int] = []
         """The key of each message in the delivery that is being built."""
-        self._taking_ranges: list[tuple[int, int]] = []
-        self._chosen_key = 0
+        self._taking_starts: list[int] = []
+        self._taking_stops: list[int] = []
         self._chosen_level = 0
         self._ready_levels: list[int] = []
-        """These three pass the choice of `head` on to `take_head`."""
+        """These two pass the choice of `head` on to `take_head`."""
         self.first = 0
         self.last = 0
         """[first, last) has not been scanned."""
@@ -145,6 +146,11 @@ class PerKeyQueue:
         return self._traits.scan_budget is None and self.in_fifos >= WINDOW
 
     @property
+    def _scans_all(self) -> bool:
+        """Whether rule 4 applies."""
+        return self._traits.levels is not None and self._traits.scan_budget is not None
+
+    @property
     def needs_scan(self) -> bool:
         """Whether scanning must go on without a receive.
 
@@ -153,7 +159,7 @@ class PerKeyQueue:
         """
         if self.first >= self.last or self._traits.scan_budget is None:
             return False
-        if self._traits.levels is not None:
+        if self._scans_all:
             return True
         is_deep = self.in_fifos >= DEEP or self._scheduled.count() >= DEEP
         return is_deep and not self._deliverable_scanned()
@@ -240,81 +246,101 @@ class PerKeyQueue:
         """The keys whose staged messages have to wait for others."""
         return self._outstanding.among(keys) | self._fifos.keys_among(keys)
 
-    def _follows_soon(self, head: int, other: int) -> bool:
-        """Whether the message at `other` is likely to be delivered soon after the one at `head`."""
-        levels = self._traits.levels
-        if levels is not None and levels.get(other) != levels.get(head):
-            return False
-        return self._is_due(other) and not self._outstanding.has(self._key_of.get(other))
+    def _following(self, head: int, keys: list[int], starts: list[int]) -> list[bool]:
+        """Whether each of these later spans is likely to be delivered soon after the one at `head`."""
+        outstanding = self._outstanding.among(keys)
+        is_soon = [key not in outstanding for key in keys]
+        if starts and self._scheduled.overlaps(head, starts[-1] + 1):
+            is_soon = list(map(and_, is_soon, map(self._is_due, starts)))
+        if (levels := self._traits.levels) is not None:
+            has_same_level = map(levels.get(head).__eq__, map(levels.get, starts))
+            is_soon = list(map(and_, is_soon, has_same_level))
+        return is_soon
 
     # --- Picking messages ---------------------------------------------------------------------
 
-    def head(self) -> Span | None:
-        is_fully_scanned = self._traits.levels is not None and self._traits.scan_budget is not None
-        while is_fully_scanned and self._look_ahead():
+    def _choose_level(self) -> tuple[int, int] | None:
+        """The next priority level with a deliverable head, and the most messages to take from it."""
+        while self._scans_all and self._look_ahead():
             pass
-        while True:
-            self._ready_levels = [level for level, heads in enumerate(self._heads) if heads.size]
-            chosen = self._scheduler.choose(self._ready_levels)
-            if chosen is not None:
-                self._chosen_level, most = chosen
-                start = self._heads[self._chosen_level].first()
-                self._chosen_key = self._key_of.get(start)
-                span = self._due_head(self._chosen_key, start, most)
-                return self._within_level(span) if is_fully_scanned else span
+        self._ready_levels = [level for level, heads in enumerate(self._heads) if heads.size]
+        return self._scheduler.choose(self._ready_levels)
+
+    def head(self) -> Span | None:
+        while (chosen := self._choose_level()) is None:
             if self._staged < self._staged_stop:
                 self._unstage(self._key_of.run_end(self._staged, self._staged_stop))
             elif not self._look_ahead():
                 return None
+        self._chosen_level, most = chosen
+        start = self._heads[self._chosen_level].first()
+        span = self._fifos.head(self._key_of.get(start), start, self._following)
+        return self._deliverable_part(span, most)
 
-    def _due_head(self, key: int, start: int, most: int) -> Span:
-        """The key's first span, cut to at most `most` messages that are all due."""
-        span = self._fifos.head(key, start, self._follows_soon)
-        if span.stop - start == 1:
-            return span
-        stop = min(span.stop, start + most)
-        stop, _ = next(self._scheduled.covered(start, stop), (stop, stop))
-        return span if stop == span.stop else span._replace(stop=stop)
-
-    def _within_level(self, span: Span) -> Span:
-        """Cut a span where its priority changes, or its ordinary messages would pass other keys' urgent ones."""
-        levels = self._traits.levels
-        if levels is None or span.stop - span.start == 1:
-            return span
-        _, stop = next(levels.where(levels.get(span.start), span.start, span.stop))
-        return span._replace(stop=stop)
+    def _deliverable_part(self, head: Span, most: int) -> Span:
+        """Cut a FIFO's first span to at most `most` messages, which are all due."""
+        start = head.start
+        stop = min(head.stop, start + most)
+        if stop - start > 1:
+            stop, _ = next(self._scheduled.covered(start, stop), (stop, stop))
+            levels = self._traits.levels
+            if levels is not None and self._scans_all:
+                # Otherwise a key's ordinary messages would pass the urgent ones of other keys.
+                _, stop = next(levels.where(levels.get(start), start, stop))
+        return head if stop == head.stop else head._replace(stop=stop)
 
     def take_head(self, stop: int) -> None:
-        count = self._take_from_fifo(self._heads[self._chosen_level], self._chosen_key, stop)
-        self._scheduler.took(self._chosen_level, count, self._ready_levels)
+        start = self._heads[self._chosen_level].pop_first()
+        self._take_from_fifo(self._key_of.get(start), start, stop)
+        self._scheduler.took(self._chosen_level, stop - start, self._ready_levels)
 
-    def _take_from_fifo(self, heads: OffsetSet, key: int, stop: int) -> int:
-        """Add the key's head, up to `stop`, to the delivery. Returns the number of messages."""
-        start = self._fifos.cut_head(key, stop)
-        heads.discard(start)
-        following = self._fifos.first(key)
-        if following is not None and self._is_due(following):
-            self._heads_at(following).add(following)
+    def _take_from_fifo(self, key: int, start: int, stop: int) -> OffsetSet | None:
+        """Add the key's first messages to the delivery. Returns the heads that its next one has joined."""
         self._taking += [key] * (stop - start)
-        self._taking_ranges.append((start, stop))
+        self._taking_starts.append(start)
+        self._taking_stops.append(stop)
         self.messages -= stop - start
-        return stop - start
+        following = self._fifos.cut_head(key, stop)
+        if following is None or self._scheduled.first_missing(following) != following:
+            return None
+        heads = self._heads_at(following)
+        heads.add(following)
+        return heads
 
     def take(self, count: int, taken: list[SpanFields]) -> int:
-        if self._traits.levels is not None:
-            return 0  # A span that is cut short may continue at another priority.
-        (heads,) = self._heads
+        if self._traits.levels is not None and not (self._scans_all and self.first >= self.last):
+            return (
+                0  # `head` would scan on the way, or keep a span whole where its priority changes.
+            )
         left = count
         while left:
-            if heads.size:
-                start = heads.first()
-                key = self._key_of.get(start)
-                span = self._due_head(key, start, left)
-                taken.append(span)
-                left -= self._take_from_fifo(heads, key, span.stop)
+            if chosen := self._choose_level():
+                level, most = chosen
+                messages = self._take_level(self._heads[level], min(left, most), taken)
+                self._scheduler.took(level, messages, self._ready_levels)
+                left -= messages
             elif self._staged < self._staged_stop:
                 left -= self._take_staged(left, taken)
             elif not self._look_ahead():
+                break
+        return count - left
+
+    def _take_level(self, heads: OffsetSet, count: int, taken: list[SpanFields]) -> int:
+        """Take up to `count` messages from one priority level, until another level gets a head."""
+        key_of = self._key_of.get
+        head_of = self._fifos.head
+        following = self._following
+        left = count
+        while left and heads.size:
+            start = heads.pop_first()
+            key = key_of(start)
+            span = head_of(key, start, following)
+            if span.stop - start > 1:
+                span = self._deliverable_part(span, left)
+            taken.append(span)
+            left -= span.stop - start
+            joined = self._take_from_fifo(key, start, span.stop)
+            if joined is not None and joined is not heads:
                 break
         return count - left
 
@@ -333,9 +359,11 @@ class PerKeyQueue:
                 stop = self._key_of.run_end(stop - 1, self._staged_stop)
             free = self._append_blocked(start, stop, blocked)
             keys = [key for key in keys if key not in blocked]
-        taken += [(low, high, 0, 0, ()) for low, high in free]
+        for low, high in free:
+            taken.append((low, high, 0, 0, ()))
+            self._taking_starts.append(low)
+            self._taking_stops.append(high)
         self._taking += keys
-        self._taking_ranges += free
         self._staged = stop
         self.messages -= len(keys)
         return len(keys)
@@ -370,15 +398,18 @@ class PerKeyQueue:
             size *= _PASSED_FIRST
 
     def finish_delivery(self) -> None:
-        offsets = chain.from_iterable(starmap(range, self._taking_ranges))
+        offsets = chain.from_iterable(map(range, self._taking_starts, self._taking_stops))
         self._note_outstanding(self._taking, offsets)
         if self._fifos.due:
+            for part in joined_ranges(sorted(self._taking_starts), sorted(self._taking_stops)):
+                self._fifos.due.take(*part)
             for _, first in self._fifos.firsts(self._taking):
                 self._heads_at(first).discard(first)
         if self._traits.scan_budget is not None:
             self._traits.scan_budget.left += len(self._taking)
         self._taking.clear()
-        self._taking_ranges.clear()
+        self._taking_starts.clear()
+        self._taking_stops.clear()
         self._successors.forget()
 
     def _note_outstanding(self, keys: list[int], offsets: Iterable[int]) -> None:
@@ -393,6 +424,9 @@ class PerKeyQueue:
     def _insert(self, span: Span) -> None:
         """Add messages anywhere in their FIFOs. The scan will find the unscanned part, which was never delivered."""
         self._unstage_if_reached(span.stop)
+        if self._traits.scan_budget is not None:
+            # A redriven message that was dead on arrival can be the newest, and no scan would reach it.
+            self.last = max(self.last, span.stop)
         past = (span.delivery_count, span.failures, span.history)
         for start, stop, key in self._runs(span.start, min(span.stop, self.first)):
             first = self._fifos.first(key)
@@ -477,6 +511,11 @@ class PerKeyQueue:
         """Higher priorities first, but in offset order within each key."""
         levels = self._traits.levels
         if levels is None:
+            return held
+        if (
+            self._scans_all
+            and len({each for span in held for each in levels.values(*BOUNDS(span))}) < 2
+        ):
             return held
         pieces: dict[int, deque[Span]] = {}
         for span in held:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from heapq import merge
-from itertools import islice
+from itertools import compress, islice
 from typing import Any, Final
 
 import cbor2
@@ -15,10 +15,19 @@ from raftq.queue.structures.combined import combine
 from raftq.queue.structures.deferred import read_rows, row_chunks, sorted_chunks
 from raftq.queue.structures.offset_index import OffsetIndex
 from raftq.queue.structures.packed_rows import Row
-from raftq.queue.structures.span_rows import SpanRows, bounds, fresh_rows, read_span, span_row
+from raftq.queue.structures.span_rows import (
+    SpanRows,
+    fresh_rows,
+    read_span,
+    read_starts,
+    span_row,
+)
 from raftq.queue.structures.spans import START, Span, as_spans, read_spans
 
 _PAGE_OFFSETS: Final = 256
+
+Following = Callable[[int, list[int], list[int]], list[bool]]
+"""Given a head's offset, and the keys and starts of later spans: whether each will be delivered soon after it."""
 
 
 def spans_of(rows: Iterable[Row]) -> Iterator[Span]:
@@ -89,18 +98,18 @@ class StoredFifos:
         if count := self._past_by_page.pop(page, 0) + step:
             self._past_by_page[page] = count
 
-    def take(
-        self, start: int, most: int, is_wanted: Callable[[int], bool]
-    ) -> Iterator[tuple[int, Span]]:
-        """Remove the span at `start`, and of the `most` from it on, those whose first offset `is_wanted`.
+    def take(self, start: int, most: int, following: Following) -> Iterator[tuple[int, Span]]:
+        """Remove the span at `start`, and those that `following` selects of the `most` from it on.
 
         Yields the key and the span of each.
         """
-        first, *following = islice(self.rows.starting(start), most)
-        rows = [first, *[row for row in following if is_wanted(START(bounds(row)))]]
+        rows = list(islice(self.rows.starting(start), most))
+        starts = read_starts(rows)
+        keys = list(map(self._key_of.get, starts))
+        is_taken = [True, *following(start, keys[1:], starts[1:])]
+        rows = list(compress(rows, is_taken))
         self.rows.discard(rows)
-        for span in as_spans(map(read_span, rows)):
-            key = self._key_of[span.start]
+        for key, span in zip(compress(keys, is_taken), as_spans(map(read_span, rows)), strict=True):
             self._unindex(key, span)
             yield key, span
 

@@ -92,11 +92,12 @@ class KeyScans:
             if is_scanned:
                 del self._changed[key]
 
-    def is_window_too_small(self) -> bool:
-        """Whether the window can hide a message that should go first. Call it only below feature level 8."""
+    def may_miss_messages(self) -> bool:
+        """Whether a scan can miss a message that should be delivered. Call it only below feature level 8."""
         for key, partition in self._changed_partitions():
-            if any(map(_fills_window, partition.subscriptions.values())):
-                return True
+            for subscription in partition.subscriptions.values():
+                if _fills_window(subscription) or _has_dead_beyond_scan(partition, subscription):
+                    return True
             if self._has_mixed_priorities(key, partition):
                 return True
             del self._changed[key]
@@ -132,3 +133,11 @@ def _fills_window(subscription: Subscription) -> bool:
     if type(ready_queue) is not PerKeyQueue:
         return False
     return ready_queue.is_window_full or subscription.scheduled_messages >= per_key.WINDOW
+
+
+def _has_dead_beyond_scan(partition: Partition, subscription: Subscription) -> bool:
+    """Whether one of the newest messages was dead on arrival, so that no scan would find it after a redrive."""
+    ready_queue = subscription.ready_queue
+    if not isinstance(ready_queue, PerKeyQueue) or ready_queue.last >= partition.next_offset:
+        return False
+    return subscription.dead.any_in(ready_queue.last, partition.next_offset)

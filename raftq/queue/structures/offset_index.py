@@ -41,7 +41,7 @@ class OffsetSet:
         block = self._blocks[number]
         if not block or block[-1] < offset:
             return
-        at = 0 if block[0] == offset else bisect_left(block, offset)
+        at = bisect_left(block, offset)
         if block[at] != offset:
             return
         del block[at]
@@ -53,6 +53,15 @@ class OffsetSet:
     def first(self) -> int:
         """The lowest member. The set must not be empty."""
         return self._blocks[0][0]
+
+    def pop_first(self) -> int:
+        """Remove and return the lowest member. The set must not be empty."""
+        block = self._blocks[0]
+        self.size -= 1
+        if len(block) == 1 and self._bounds:
+            del self._blocks[0]
+            del self._bounds[0]
+        return block.pop(0)
 
 
 class OffsetIndex:

@@ -128,6 +128,11 @@ def bounds(row: Row) -> tuple[int, int]:
     return start, start + length
 
 
+def read_starts(rows: Iterable[Row]) -> list[int]:
+    """The first offset of each row, without a Python call for each."""
+    return list(chain.from_iterable(map(_KEY.unpack_from, map(itemgetter(0), rows))))
+
+
 def narrowed(row: Row, start: int, stop: int) -> Row:
     """The row of a part of the span."""
     return _BOUNDS.pack(start, stop - start) + row[0][_BOUNDS.size :], row[1]
