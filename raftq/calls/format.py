@@ -86,6 +86,18 @@ def encode(call: Call) -> bytes:
     return _ENCODER.encode(fields).encode()
 
 
+def shortest_body(call: Call, body: bytes) -> bytes:
+    """The encoded call without its shapes, if a worker can read it so.
+
+    A call that has fitted its queue in release 0.7.0 must not become too large through them.
+    """
+    if not call.shapes or call.is_extended:
+        return body
+    # `shapes` is the last field, and cutting it off saves encoding the arguments again.
+    field = f',"shapes":{_ENCODER.encode(call.shapes)}}}'.encode()
+    return body.removesuffix(field) + b"}" if body.endswith(field) else body
+
+
 def decode(body: bytes) -> Call:
     """The call in a message, with its arguments as plain JSON. Raises: MalformedTask."""
     call = _parse(body)

@@ -145,6 +145,20 @@ def decode_outcome(record: bytes) -> Outcome:
     return msgspec.convert(json.loads(record), Outcome)
 
 
+def without_shape(record: bytes) -> bytes:
+    """A result that is too large for the log, in the form of release 0.7.0, which may still fit."""
+    outcome = decode_outcome(record)
+    if outcome.shape is None or outcome.shape.get("is_extended"):
+        return record
+    log.warning(
+        "the result of the job %s of %s has no room for the description of its classes, so a deploy "
+        "that changes them could change it; raise max_message_bytes of the log of results",
+        outcome.id,
+        escape(outcome.task),
+    )
+    return msgspec.structs.replace(outcome, shape=None).encode()
+
+
 def latest_outcome(
     records: Iterable[bytes], job_id: str, call_id: str | None, *, queue_id: int | None = None
 ) -> Outcome | None:

@@ -77,20 +77,25 @@ class ResultLog:
         """Raises: AccessDenied if this client cannot write."""
         await check_may_send(self._client, self.name)
 
-    async def write(self, queue_name: str, key: str, record: bytes, shorten: Shorten) -> None:
-        """Return once a majority has stored the record. Raises: RaftqError."""
+    async def write(
+        self, queue_name: str, key: str, record: bytes, shorten: Shorten, *further: Shorten
+    ) -> None:
+        """Return once a majority has stored the record, or its first short form that fits. Raises: RaftqError."""
         try:
             await self._append(queue_name, key, record)
         except MessageTooLarge as error:
-            await self._append(queue_name, key, shorten(error))
+            if further:
+                await self.write(queue_name, key, shorten(error), *further)
+            else:
+                await self._append(queue_name, key, shorten(error))
 
     async def write_until_stored(
-        self, queue_name: str, key: str, record: bytes, shorten: Shorten
+        self, queue_name: str, key: str, record: bytes, *shorten: Shorten
     ) -> None:
         """Apply rule 1."""
         for pause in _RETRY_SECONDS.pauses():
             try:
-                await self.write(queue_name, key, record, shorten)
+                await self.write(queue_name, key, record, *shorten)
             except RaftqError as error:
                 self._log_failure(error)
                 await asyncio.sleep(pause)

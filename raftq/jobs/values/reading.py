@@ -27,7 +27,7 @@ from raftq.jobs.values.kinds import (
     kind_of,
     time_class_behind,
 )
-from raftq.jobs.values.models import read_model
+from raftq.jobs.values.models import model_reader
 from raftq.jobs.values.refusals import Misfit
 from raftq.jobs.values.texts import parser_of
 from raftq.jobs.values.writing import FormChecker, write
@@ -138,7 +138,7 @@ def _compile(hint: Hint) -> _Function:
 def _compile_composite(hint: Hint) -> _Function:
     cls = hint.origin
     if is_model(cls):
-        return partial(_model, cls)
+        return _model(cls)
     if is_record(cls):
         return _expecting(dict, cls, _record(hint))
     if issubclass(cls, abc.Mapping):
@@ -250,12 +250,16 @@ def _extended_text(read_text: _Function, data: Any, state: _Pass) -> Any:
     return read_text(data, state) if state.is_extended else data
 
 
-def _model(cls: type, data: Any, state: _Pass) -> Any:
-    if data is None:
-        return None
-    if state.has_directions and (followed := _follow_directions(data, state)) != data:
-        return read_model(followed, cls, is_json=False)
-    return read_model(data, cls)
+def _model(cls: type) -> _Function:
+    from_json = model_reader(cls, is_json=True)
+    from_values = model_reader(cls, is_json=False)
+
+    def read_model(data: Any, state: _Pass) -> Any:
+        if state.has_directions and (followed := _follow_directions(data, state)) != data:
+            return from_values(followed)
+        return None if data is None else from_json(data)
+
+    return read_model
 
 
 def _follow_directions(data: Any, state: _Pass) -> Any:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache, partial
+from functools import lru_cache
 from types import NoneType
 from typing import Any, Final
 from uuid import UUID
@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from raftq.jobs.values.kinds import JSON_SCALARS, field_names, is_model, is_path_or_url, is_record
-from raftq.jobs.values.models import write_model
+from raftq.jobs.values.models import model_writer
 from raftq.jobs.values.refusals import unsupported
 
 
@@ -55,7 +55,8 @@ class Writer:
             (str | int | float | NoneType, lambda value: value),
             (datetime, self._datetime),
             (date | time, lambda value: value.isoformat()),
-            (UUID | Decimal, str),
+            (UUID, msgspec.to_builtins if cls is UUID else str),  # The same text, but faster.
+            (Decimal, str),
             (timedelta | bytes, msgspec.to_builtins),
             (list | tuple, lambda items: list(map(self.write, items))),
             (set | frozenset, lambda items: sorted(map(self.write, items), key=repr)),
@@ -65,9 +66,7 @@ class Writer:
             if issubclass(cls, base):
                 return function
         if is_model(cls):
-            return partial(
-                write_model, is_exact=self._is_exact, omits_defaults=self._omits_defaults
-            )
+            return model_writer(cls, is_exact=self._is_exact, omits_defaults=self._omits_defaults)
         if is_record(cls):
             return self._struct if issubclass(cls, msgspec.Struct) else self._record
         if is_path_or_url(cls) and self._is_extended:
