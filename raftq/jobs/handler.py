@@ -39,7 +39,7 @@ from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_threa
 from raftq.jobs.core.typed_calls import InvalidValue
 from raftq.jobs.definitions import Definition, OnFailure, Registry
 from raftq.jobs.on_failure import FailureSender, failure_call
-from raftq.jobs.outcomes import Outcome, trace_of
+from raftq.jobs.outcomes import Outcome, trace_of, without_shape
 from raftq.jobs.values.hints import ANY
 from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import (
@@ -215,7 +215,9 @@ class JobHandler(SupervisedHandler):
         assert self._results is not None
         queue_name = self._settings.queue_name(message.queue)
         token = JobId.of(call, message).token
-        return self._results.write_until_stored(queue_name, token, record, outcome.encode_short)
+        return self._results.write_until_stored(
+            queue_name, token, record, lambda _: without_shape(record), outcome.encode_short
+        )
 
     # --- Where the tasks run -----------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
+from raftq.calls.format import shortest_body
 from raftq.client.encryption import OVERHEAD_BYTES
 from raftq.jobs.core.queues import Outgoing, check_size
 from raftq.jobs.on_failure import check_failure_size
@@ -17,5 +18,6 @@ def check_call_size(outgoing: Outgoing, options: Mapping[str, Any]) -> None:
         added_bytes += _TOKEN_BYTES
     if options.get("encrypted"):
         added_bytes += OVERHEAD_BYTES
-    check_size(outgoing.body, options.get("max_message_bytes"), added_bytes=added_bytes)
+    body = shortest_body(outgoing.call, outgoing.body)
+    check_size(body, options.get("max_message_bytes"), added_bytes=added_bytes)
     check_failure_size(outgoing, options)

@@ -9,7 +9,7 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
-from raftq.calls.format import Call, encode
+from raftq.calls.format import Call, encode, shortest_body
 from raftq.client.options import Moment, duration_us, moment_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.many import check_extras
@@ -153,7 +153,8 @@ class Task(Generic[Arguments, Result]):
                 raise InvalidCall(
                     f"the on_failure of {task.name} must take the same arguments: {error}"
                 ) from None
-            failure_bytes = max(len(failure.body), failure.failure_bytes)
+            failure_body = shortest_body(failure.call, failure.body)
+            failure_bytes = max(len(failure_body), failure.failure_bytes)
         delay = overrides.delay or None
         call = replace(
             written,

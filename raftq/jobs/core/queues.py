@@ -12,8 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from raftq.calls.format import Call, level_of
+from raftq.calls.format import Call, level_of, shortest_body
 from raftq.client.api import QueueClient
+from raftq.client.encryption import MARKED_OVERHEAD_BYTES
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
@@ -116,7 +117,7 @@ class TaskQueues:
         timing = _timing(queue, outgoing)
         return await self._client.send(
             queue.name,
-            outgoing.body,
+            _body_in(queue, outgoing, self.settings.log),
             key=_key_in(queue, outgoing),
             headers=outgoing.headers,
             priority=level_in(queue, call.priority),
@@ -157,7 +158,7 @@ class TaskQueues:
             timings = [each.as_delay() for each in timings]
         return await self._client.send_many(
             queue.name,
-            [each.body for each in calls],
+            [_body_in(queue, each, self.settings.log) for each in calls],
             keys=_column([_key_in(queue, each) for each in calls]),
             headers=_column([each.headers for each in calls]),
             priority=[level_in(queue, each.call.priority) for each in calls],
@@ -313,6 +314,24 @@ def check_size(body: bytes, max_message_bytes: Size | None, *, added_bytes: int 
         raise MessageTooLarge(
             f"the task has {size} bytes, and its queue's max_message_bytes is {limit}"
         )
+
+
+def _body_in(queue: QueueSummary, outgoing: Outgoing, log: logging.Logger) -> bytes:
+    """The call's body, without its shapes if they make it too large for the queue."""
+    limit = queue.config.get("max_message_bytes") or DEFAULT_MESSAGE_BYTES
+    added_bytes = MARKED_OVERHEAD_BYTES if queue.config.get("encrypted") else 0
+    if len(outgoing.body) + added_bytes <= limit:
+        return outgoing.body
+    body = shortest_body(outgoing.call, outgoing.body)
+    if len(body) > limit or body == outgoing.body:
+        return outgoing.body
+    log.warning(
+        "a call of %s has no room for the description of its classes, so a deploy that changes "
+        "them could change its values; raise max_message_bytes of the queue %r",
+        outgoing.call.task,
+        queue.name,
+    )
+    return body
 
 
 def level_in(queue: QueueSummary, priority: int) -> int:

@@ -43,17 +43,23 @@ class Matcher:
         """Holding the JSON keeps its id from being used again."""
 
     def best_members(self, data: Any, ref: Ref, *, is_in_model: bool) -> list[Ref]:
-        """The members of a union that a reader would prefer, in their order.
+        """The members of a union that a reader may choose, in their order.
 
-        pydantic prefers one that leaves the JSON plain, and `reading` one that converts it.
+        `reading` prefers one that converts the JSON. pydantic's choice depends on its version and its
+        settings, so it is predicted only among enums.
         """
         members = self._shape.alternatives(ref)
         if len(members) == 1:
             return members
         best = self.fit(data, ref)
         fitting = [each for each in members if self.fit(data, each) == best != _NOT]
-        prefers_plain = is_in_model and not isinstance(data, dict)
-        return [each for each in fitting if self._is_plain(each) == prefers_plain] or fitting
+        converting = [each for each in fitting if not self._is_plain(each)]
+        if not converting:
+            return fitting[:1]
+        if not is_in_model:
+            return converting
+        are_enums = all(self._shape.node(each).kind in ENUMS for each in fitting)
+        return fitting[:1] if are_enums else fitting
 
     def parse_key(self, text: str, ref: Ref) -> Any:
         """The JSON that the key of an object was made from."""

@@ -121,24 +121,28 @@ class _Translation:
         members = [member for member, _ in pairs]
         translated = pairs[0][1]
         if any(other != translated for _, other in pairs[1:]):
-            raise Misfit(
-                f"{_label(self._sent, sent)} has changed, and its members have the same JSON"
-            )
+            raise self._ambiguous(sent)
         is_guess = self._sent.is_inferred and self._sent.node(meant[0]).kind not in ENUMS
         if members[0] == own or (is_guess and translated == data):
             return translated
-        # pydantic is left to choose where it chooses rightly, so that its validators see JSON.
-        if position.is_in_own_model and members == self._own_matcher.best_members(
-            translated, own, is_in_model=True
-        ):
+        # pydantic is left to choose where it has the same choice, so that its validators see JSON.
+        own_choice = self._own_matcher.best_members(translated, own, is_in_model=True)
+        if position.is_in_own_model and members == own_choice:
             return translated
+        if len(meant) > 1 and any(self._sent.node(each).kind not in RECORDS for each in meant):
+            raise self._ambiguous(sent)
         if position.is_in_own_model and "bytes" in self._own.reachable(members[0]):
             raise Misfit(f"its bytes could now pass for another member of {_label(self._own, own)}")
         return Chosen(translated, tuple(self._member_hints[own, member] for member in members))
 
+    def _ambiguous(self, sent: Ref) -> Misfit:
+        return Misfit(f"{_label(self._sent, sent)} has changed, and its members have the same JSON")
+
     def _meant_members(self, data: Any, sent: Ref, own: Ref, position: Position) -> list[Ref]:
         """The sender's members that the JSON may stand for. Only their validators could tell several apart."""
         members = self._sent_matcher.best_members(data, sent, is_in_model=position.is_in_sent_model)
+        if position.is_in_sent_model:
+            return members
         if self._sent.is_inferred:  # Its union stands for all the values of a dict or a list.
             labels = {self._own.node(each).label for each in self._own.alternatives(own)}
             members = [each for each in members if self._sent.node(each).label in labels] or members
