@@ -12,7 +12,7 @@ from raftq.queue.commands.activate import ActivateLevel, encode_activate_level
 from raftq.queue.commands.core import Configure, Subscribe
 from raftq.queue.commands.reader import decode
 from raftq.queue.commands.restart import RestartPartition
-from raftq.queue.effects import Result
+from raftq.queue.effects import Effect, Result
 from raftq.queue.replies import LevelActivated
 from raftq.queue.state.group import State
 from raftq.queue_options import SubscriptionSpec
@@ -28,12 +28,16 @@ def activate(state: State, _: Meta, command: ActivateLevel) -> Result[LevelActiv
         for partition in state.partitions.values():
             state.touch(partition)
             partition.origins.begin(partition.next_offset, was_reconfigured=partition.version > 1)
+    opens_windows = levels.FULL_KEY_SCANS.begins(state.level, command.level)
     if command.level > state.level:
         state.touch(state.shared)
         state.shared.level = command.level
-        for partition in state.partitions.values():
-            state.watch_scans(partition)
-    return Applied(LevelActivated(state.level))
+    effects: list[Effect] = []
+    for partition in state.partitions.values() if opens_windows else ():
+        state.watch_scans(partition)
+        if partition.traits.scan_budget is not None and partition.backlog.messages:
+            effects += partition.available
+    return Applied(LevelActivated(state.level), tuple(effects))
 
 
 def activation_command(state: State, rule: levels.Rule) -> bytes | None:

@@ -6,10 +6,10 @@ offset, and a stored span is loaded just before its delivery.
 Replicas can differ in which part has a span, so no decision or digest may depend on that.
 """
 
+from array import array
 from bisect import insort
 from collections.abc import Callable, Iterable, Iterator
-from heapq import merge
-from itertools import chain, islice, repeat
+from itertools import chain, compress, islice, repeat
 from typing import Any, Final
 
 from raftq.queue.ordering.key_runs import KeyRuns, joined_ranges
@@ -19,13 +19,12 @@ from raftq.queue.ordering.stored_fifos import (
     StoredFifos,
     decoded_spans,
     has_past,
-    spans_of,
 )
 from raftq.queue.ordering.traits import Column
 from raftq.queue.structures.chunks import Chunks, Steps, batches
 from raftq.queue.structures.combined import separate
 from raftq.queue.structures.ranges import RangeSet
-from raftq.queue.structures.spans import ROWS_PER_SPAN, Span, as_spans, cut, joined
+from raftq.queue.structures.spans import ROWS_PER_SPAN, Span, as_spans, cut
 
 LOOSE_MESSAGES = 2_048
 """The requeued or redriven messages that are kept loose."""
@@ -230,26 +229,33 @@ class KeyFifos:
         return self._stored.encoded([*chain.from_iterable(self._loose.values()), *more])
 
     def restore(self, encoded: Chunks | Iterable[Any], begun: Callable[[int, int], None]) -> Steps:
-        """Load the result of `encoded`. Calls `begun(key, start)` for each FIFO, in offset order."""
-        stored = self._stored
+        """Load the result of `encoded`. Calls `begun(key, start)` for each FIFO, in any order."""
         if isinstance(encoded, Chunks):
             if not encoded.parts:
                 return
             encoded, packed = separate(encoded)
-            yield from stored.rows.restore(packed)
-        outside_rows = zip(chain.from_iterable(decoded_spans(encoded)), repeat(False))
-        in_rows = zip(spans_of(stored.rows.copy()), repeat(True))
-        for some in batches(merge(outside_rows, in_rows)):
-            for span, has_row in some:
-                key = self._key_of[span.start]
-                if has_row:
-                    is_first = stored.index(key, span) and key not in self._loose
-                else:
-                    is_first = self.first(key) is None
-                    self._place(key, span, most_new=LOOSE_MAX)
-                if is_first:
-                    begun(key, span.start)
-            for part in joined([span for span, _ in some]):
+            yield from self._stored.rows.restore(packed)
+        rows = self._stored.rows.copy()
+        other_starts = array("Q")
+        for spans in decoded_spans(encoded):
+            for span in spans:
+                self._place(self._key_of.get(span.start), span, most_new=LOOSE_MAX)
+                self._count(span.start, span.stop)
+                other_starts.append(span.start)
+            self.flush()
+            yield
+        for some in batches(rows):
+            runs, firsts = self._stored.index_rows(some)
+            for part in joined_ranges(runs.starts, runs.stops):
                 self._count(*part)
-            stored.flush()
+            for key, start in compress(zip(runs.keys, runs.starts, strict=True), firsts):
+                if key not in self._loose or start < self._loose[key][0].start:
+                    begun(key, start)
+            yield
+        # Only now is it known whether a row precedes these.
+        for starts in batches(other_starts):
+            for start in starts:
+                key = self._key_of.get(start)
+                if self.first(key) == start:
+                    begun(key, start)
             yield

@@ -132,10 +132,11 @@ class MessageGroups(PerKeyQueue):
 
     def restore(self, encoded: list[Any], outstanding: Iterable[Span]) -> Steps:
         """Also reads the encoding of a `PerKeyQueue`, whose keys then take turns by offset."""
-        if len(encoded) == ENCODED_FIELDS:
-            yield from super().restore(encoded, outstanding)
-            return
         yield from self._restore(encoded[:ENCODED_FIELDS], outstanding, lambda _key, _start: None)
+        if len(encoded) == ENCODED_FIELDS:
+            for span in sorted(self._fifos.spans()):
+                self._offer(self._key_of.get(span.start))
+            return
         for keys in read_rows(encoded[ENCODED_FIELDS]):
             for key in keys:
                 self._available.add(key)

@@ -616,7 +616,7 @@ class PerKeyQueue:
     def _restore(
         self, encoded: list[Any], outstanding: Iterable[Span], begun: Callable[[int, int], None]
     ) -> Steps:
-        """Load the queue, and call `begun(key, start)` for each FIFO in offset order."""
+        """Load the queue, and call `begun(key, start)` for each FIFO."""
         self.first, self.last, self.messages, higher, turn, spans = encoded
         self._scheduler = PriorityScheduler(higher, turn)
         yield from self._restore_outstanding(outstanding)

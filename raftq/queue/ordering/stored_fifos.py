@@ -69,7 +69,7 @@ class StoredFifos:
     def add(self, key: int, span: Span) -> None:
         """Add one span. Call `flush` before `rows` is read again."""
         self._added.append(span)
-        self.index(key, span)
+        self._index(key, span)
 
     def flush(self) -> None:
         if self._added:
@@ -81,11 +81,21 @@ class StoredFifos:
         self.rows.add(fresh_rows(zip(runs.starts, runs.stops, strict=True)))
         return list(map(self.starts.add, runs.keys, runs.starts))
 
-    def index(self, key: int, span: Span) -> bool:
-        """Add a span of `rows` to the indexes, and return whether it is the first of its key here."""
+    def index_rows(self, rows: list[Row]) -> tuple[KeyRuns, list[bool]]:
+        """Index restored rows. Returns their runs, and whether each is the first of its key so far."""
+        ranges = list(map(bounds, rows))
+        if rows != fresh_rows(ranges):
+            for span in filter(has_past, spans_of(rows)):
+                self._count_past(span, 1)
+        starts = [start for start, _ in ranges]
+        stops = [stop for _, stop in ranges]
+        keys = list(map(self._key_of.get, starts))
+        return KeyRuns(keys, starts, stops), list(map(self.starts.add, keys, starts))
+
+    def _index(self, key: int, span: Span) -> None:
+        self.starts.add(key, span.start)
         if has_past(span):
             self._count_past(span, 1)
-        return self.starts.add(key, span.start)
 
     def _unindex(self, key: int, span: Span) -> None:
         self.starts.discard(key, span.start)
@@ -119,7 +129,7 @@ class StoredFifos:
         for span in spans_of(whole):
             self._unindex(self._key_of[span.start], span)
         for span in spans_of(outside):
-            self.index(self._key_of[span.start], span)
+            self._index(self._key_of[span.start], span)
         return list(spans_of(inside))
 
     def overlapping(self, start: int, stop: int) -> Iterator[Span]:
