@@ -136,19 +136,56 @@ def test_key_blocked(world):
     assert found[0]["facts"]["blocked"][0]["messages"] == 2
 
 
-def test_a_hot_key_that_blocks_other_keys_is_named(world):
-    queue = world.connect("n1").create("q2", ordering="key")
+def reasons_behind(world, messages, *, config=None, **options):
+    """The reasons while a receive waits, and another key's message is behind so many of one key."""
+    queue = world.connect("n1").create("q2", ordering="key", **config or {})
     group = queue["partitions"][0]["group"]
     client = world.connect(world.leader(group))
-    for key, count in ((b"hot", 35_000), (b"hot", 35_000), (b"other", 1)):
-        client.publish(queue, [b"x"] * count, keys=[key] * count)
+    for _ in range(2):
+        client.publish(queue, [b"x"] * (messages // 2), keys=[b"hot"] * (messages // 2), **options)
+    client.publish(queue, [b"x"], keys=[b"other"])
     session = client.open_session(group)
     client.receive(session, queue, max_messages=1)
     client.ask_receive(session, queue, wait_us=60 * SECOND)
     world.run(STILL_SECONDS)
-    found = client.try_control(do="why", name="q2", subscription="default")["reasons"]
-    assert [each["code"] for each in found] == ["key_blocked", "in_flight"]
-    assert "hot key" in found[0]["text"]
+    return client.try_control(do="why", name="q2", subscription="default")["reasons"]
+
+
+@pytest.mark.parametrize("options", [{}, {"delay_us": 3_600 * SECOND}])
+def test_a_full_window_names_the_held_level(options):
+    with World("n1", groups=1, max_feature_level=7) as world:
+        reason, _ = reasons_behind(world, 70_000, **options)
+    assert (reason["code"], reason["facts"]["window"]) == ("key_blocked", 65_536)
+    assert "below feature level 8" in reason["text"]
+
+
+def test_an_sqs_fifo_queue_names_its_own_window(world):
+    reason, _ = reasons_behind(world, 124_000, config={"semantics": "sqs"})
+    assert "120,000" in reason["text"]
+    assert "feature level" not in reason["text"]
+
+
+@pytest.mark.parametrize("config", [{}, {"semantics": "sqs"}])
+def test_no_window_is_blamed_while_free_keys_are_delivered(world, config):
+    blocked, in_flight = reasons_behind(world, 70_000, config=config)
+    assert (blocked["code"], in_flight["facts"]["in_flight"]) == ("key_blocked", 2)
+    assert "window" not in blocked["facts"]
+
+
+def test_indexing(world, monkeypatch):
+    monkeypatch.setattr("raftq.queue.ordering.scan_budget.SCAN_WORK", 1)
+    monkeypatch.setattr("raftq.queue.ordering.per_key._LOOK_AHEAD", 1)
+    queue = world.connect("n1").create("q2", ordering="key", priorities=2)
+    client = world.connect(world.leader(queue["partitions"][0]["group"]))
+    client.publish(queue, [b"x"] * 200, keys=[b"a"] * 200, priorities=[0, 1] * 100)
+
+    def code():
+        return client.try_control(do="why", name="q2", subscription="default")["reasons"][0]["code"]
+
+    world.run(0.05)
+    assert code() == "indexing"
+    world.run(STILL_SECONDS)
+    assert code() == "no_consumer"
 
 
 def test_in_flight(world):
@@ -409,7 +446,7 @@ def test_every_code_is_explained_to_operators():
     source = (root / "raftq" / "server" / "admin" / "reasons.py").read_text(encoding="utf-8")
     page = (root / "docs/operating/why-is-my-queue-not-moving.md").read_text(encoding="utf-8")
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
-    assert len(codes) == 20
+    assert len(codes) == 21
     slow = [code for code, _ in _SLOW.values()]
     assert {*codes, "paused", *limit_reasons._CAUSES, *slow} == set(
         re.findall(r"^\| `(\w+)`", page, re.MULTILINE)

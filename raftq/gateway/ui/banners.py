@@ -8,7 +8,7 @@ from raftq.queue_options import OPTIONS
 
 _TONES: Final = {
     **dict.fromkeys(("moving", "empty", "handing_out", "log"), "good"),
-    **dict.fromkeys(("delayed", "in_flight"), ""),
+    **dict.fromkeys(("delayed", "in_flight", "indexing"), ""),
     **dict.fromkeys(("no_leader", "disk_full", "failing"), "bad"),
 }
 _LIMITS: Final = (

@@ -10,8 +10,9 @@ table, and may be a few seconds old. Each reason has a stable code, advice, and 
     rejects publishes         disk_full
     dead letters are stuck    not_forwarded
     held by an option         paused, or the names of delivery limits (see limit_reasons.py)
+    a backlog is being read   indexing
     many retries or deaths    failing, after any reason why ready messages are not delivered
-    delivering                moving, and key_blocked if a key is hot
+    delivering                moving, and key_blocked if a window is full
     ready but not delivered   key_blocked, handing_out, consumers_unknown, no_consumer, no_credit
     not ready                 in_flight, delayed, empty
     read by readers           log, in place of no_consumer if "default" has never received
@@ -25,6 +26,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
+from raftq import levels
 from raftq.filters import describe_filter
 from raftq.host.alarms import full_text
 from raftq.limits import MAX_FAILED_SPANS, SECOND
@@ -32,6 +34,7 @@ from raftq.plurals import counted
 from raftq.presence.facts import Consumer
 from raftq.queue.administration.queries import HOLDERS_MAX
 from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
+from raftq.queue.ordering.message_groups import SEARCH_WINDOW
 from raftq.queue.ordering.per_key import WINDOW
 from raftq.queue.state.throttle import PAUSED
 from raftq.server.admin.limit_reasons import limit_reasons
@@ -213,7 +216,9 @@ class _Totals:
         self.limits = [
             Reason(*each) for each in limit_reasons(state.queue, state.config, status, self.ready)
         ]
-        self.has_window = not state.config.needs_keys
+        self.is_sqs = state.config.is_sqs
+        self.full_window = _full_window(state.config, status, self.delayed)
+        self.unscanned = status.get("unscanned", 0)
         self.holders = [each for each in state.consumers if each["messages"]][:HOLDERS_MAX]
         self.failures = state.failures or Failures()
         self.is_failing = is_failing(
@@ -222,11 +227,6 @@ class _Totals:
             died=self.failures.died,
             settle_rate=self.rates["settled"],
         )
-
-    @property
-    def has_hot_key(self) -> bool:
-        """Whether blocked keys may fill a partition's window, so that other keys wait too."""
-        return self.has_window and any(row[3] + self.delayed > WINDOW for row in self.blocked)
 
     @property
     def is_key_blocked(self) -> bool:
@@ -273,19 +273,24 @@ class _Totals:
 def _moving_or_not(state: Situation, total: _Totals) -> Iterator[Reason]:
     failing = [_failing(state.queue, total.failures)] if total.is_failing else []
     yield from total.limits
+    if total.unscanned:
+        yield _indexing(total)
     is_paused = any(each.code == PAUSED for each in total.limits)
     if not is_paused and (total.rates["delivered"] or total.rates["settled"]):
         yield from failing
         yield _moving(total)
-        if total.has_hot_key:
+        if total.full_window:
             yield _key_blocked(total)
         return
     is_held = is_paused or (total.limits and not total.deliverable)
     if not is_paused and (total.is_key_blocked or (is_held and total.blocked)):
         yield _key_blocked(total)
     elif total.ready and not is_held:
+        if total.full_window:
+            yield _key_blocked(total)
         undelivered = _undelivered(state, total)
-        yield undelivered
+        if not (total.unscanned and total.waiting):
+            yield undelivered
         if undelivered.code == "no_credit":
             yield from failing
             return  # Its text already lists the in-flight messages.
@@ -450,7 +455,7 @@ def _moving(total: _Totals) -> Reason:
         )
     elif total.is_growing and total.limits:
         text += f". The backlog is growing, because {total.limits[0].code} allows no more"
-    elif total.is_growing and not total.has_hot_key:
+    elif total.is_growing and not total.full_window:
         text += ". The backlog is growing: " + (
             "all ready messages wait for an earlier one of their key (message group), so more "
             "consumers will not help. Speed up the handler, or use more keys"
@@ -469,14 +474,45 @@ def _key_blocked(total: _Totals) -> Reason:
         f"{_messages(sum(row[3] for row in total.blocked))} ready but blocked by per-key ordering: in "
         f"partition {partition}, offset {offset} waits for {by}, which is unacknowledged or delayed"
     )
-    if total.has_hot_key:
-        text += (
-            f". A hot key blocks other keys too once {WINDOW:,} messages of a partition wait. Settle "
-            "that message, speed up the key's handler, or spread its messages over more keys"
-        )
+    facts: dict[str, Any] = {"ready": total.ready}
+    if total.full_window:
+        text += f". {_window_text(total)}"
+        facts["window"] = total.full_window
     names = ("partition", "offset", "by", "messages")
     blocked = [dict(zip(names, row, strict=True)) for row in total.blocked]
-    return Reason("key_blocked", text, {"ready": total.ready, "blocked": blocked})
+    return Reason("key_blocked", text, facts | {"blocked": blocked})
+
+
+def _full_window(config: QueueConfig, status: ops.SubscriptionStatus, delayed: int) -> int:
+    """The size of the window, if a full one keeps free keys from being delivered; otherwise 0."""
+    if config.needs_keys or not status["blocked"]:
+        return 0
+    window = SEARCH_WINDOW if config.is_sqs else WINDOW
+    may_be_full = any(messages + delayed > window for *_, messages in status["blocked"])
+    return window if status.get("is_window_full", may_be_full) else 0
+
+
+def _window_text(total: _Totals) -> str:
+    if total.is_sqs:
+        return (
+            f"As in SQS, a FIFO queue looks only at the first {total.full_window:,} waiting messages "
+            "of a partition. All are delayed or behind a hot key, so later message groups wait too. "
+            "Settle that message, speed up the group's handler, or use more groups"
+        )
+    return (
+        f"Free keys wait too: below feature level {levels.FULL_KEY_SCANS.level}, a queue looks only "
+        f"at the first {total.full_window:,} waiting messages of a partition, and all are scheduled "
+        "for later or behind a hot key. Upgrade every node and remove --max-feature-level; the "
+        "queue then continues by itself"
+    )
+
+
+def _indexing(total: _Totals) -> Reason:
+    text = (
+        f"up to {_messages(total.unscanned)} still being indexed by key. Each can be delivered, in "
+        "the order of priority, once that reaches it. This continues by itself"
+    )
+    return Reason("indexing", text, {"messages": total.unscanned})
 
 
 def _undelivered(state: Situation, total: _Totals) -> Reason:

@@ -10,7 +10,10 @@ from raftq.host import Group
 from raftq.ids import GroupId, QueueId
 from raftq.queue.administration.queries import HOLDERS_MAX, PartitionStats
 from raftq.queue.machine import QueueMachine
+from raftq.queue.ordering.per_key import PerKeyQueue
+from raftq.queue.state.key_scans import pending_scan
 from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
 from raftq.server.stats.lease_clients import LeaseActivity, busy_clients
 from raftq.server.stats.limits import holding_limit
 from raftq.server.stats.queues import published_at
@@ -67,6 +70,8 @@ def subscription_statuses(
                     ),
                     "deliverable": subscription.deliverable if subscription else 0,
                     "limited": [(stats.partition, limit, counts.ready)] if limit else [],
+                    "unscanned": _unscanned(subscription) if subscription else 0,
+                    "is_window_full": _is_window_full(subscription) if subscription else False,
                     "oldest_ready_at": wall(
                         published_at(group, stats.queue, stats.partition, status.first_ready)
                     ),
@@ -85,6 +90,18 @@ def subscription_statuses(
                 }
             )
     return {name: _joined(parts) for name, parts in found.items()}
+
+
+def _unscanned(subscription: Subscription) -> int:
+    ready_queue = pending_scan(subscription)
+    return ready_queue.last - ready_queue.first if ready_queue else 0
+
+
+def _is_window_full(subscription: Subscription) -> bool:
+    ready_queue = subscription.ready_queue
+    if not isinstance(ready_queue, PerKeyQueue):
+        return False
+    return ready_queue.is_window_full and ready_queue.first < ready_queue.last
 
 
 def joined_by_name(
@@ -126,6 +143,10 @@ def _joined(parts: list[ops.SubscriptionStatus]) -> ops.SubscriptionStatus:
     }
     if filter_text := max(part.get("filter", "") for part in parts):
         joined["filter"] = filter_text
+    if unscanned := sum(part.get("unscanned", 0) for part in parts):
+        joined["unscanned"] = unscanned
+    if all("is_window_full" in part for part in parts):  # An older leader does not say.
+        joined["is_window_full"] = any(part["is_window_full"] for part in parts)
     return joined
 
 

@@ -299,7 +299,8 @@ class SubscriptionStatus(TypedDict):
     counts the dead letters and pending retries of the partition with the most; adjacent messages that
     failed together are one. `deliverable` estimates the ready messages that order and delivery limits
     allow now, and is 0 exactly if there are none. `limited` lists up to 100 partitions in which a
-    delivery limit holds ready messages back.
+    delivery limit holds ready messages back. With order by key, `unscanned` counts the offsets that are
+    still being indexed, and `is_window_full` says that a partition has messages beyond those it can look at.
     """
 
     now: int
@@ -311,6 +312,8 @@ class SubscriptionStatus(TypedDict):
     failed_spans: NotRequired[int]
     deliverable: NotRequired[int]
     limited: NotRequired[list[LimitRow]]
+    unscanned: NotRequired[int]
+    is_window_full: NotRequired[bool]
     oldest_ready_at: int | None
     next_due: int | None
     next_expiry: int | None
