@@ -1,16 +1,17 @@
 """Applies entries to a private state machine, as a node does, but runs none of the effects.
 
 A replay must make exactly the calls that the node made, or it reaches a state that never existed.
-So it refuses a gap in the indexes and an entry whose bodies were compacted, and it also passes on each
-new leader's no-op entry, with which the state machine extends deadlines by the gap in log time.
+So it refuses a gap in the indexes, an entry whose bodies were compacted, and a feature level that it does
+not know. It also passes on each new leader's no-op entry, with which the state machine
+extends deadlines by the gap in log time.
 """
 
 from collections.abc import Iterator
 from typing import Generic, NamedTuple, TypeVar
 
-from raftq.errors import Corrupted
+from raftq.errors import Corrupted, UnsupportedVersion
 from raftq.ids import Index, Micros
-from raftq.machine import Applied, Buffer, Machine, Meta
+from raftq.machine import Applied, Buffer, Machine, Meta, UnknownLevel
 from raftq.raft.entry import COMMANDS, NOOP, Entry, commands, is_whole
 
 AnyMachine = TypeVar("AnyMachine", bound=Machine[object])
@@ -35,7 +36,10 @@ class Replay(Generic[AnyMachine]):
         self.log_time = log_time
 
     def apply(self, entry: Entry) -> None:
-        """Raises: Corrupted if the entry is not the next one, or its bodies were compacted."""
+        """Apply the next entry.
+
+        Raises: Corrupted if it is another one, or its bodies were compacted; UnsupportedVersion.
+        """
         for _ in self.steps(entry):
             pass
 
@@ -53,6 +57,8 @@ class Replay(Generic[AnyMachine]):
                 # This runs for every command of a log, so the records are built without keywords.
                 meta = Meta(entry.index, entry.term, entry.log_time, position)
                 applied = self.machine.apply(meta, header, body)
+                if type(applied.reply) is UnknownLevel:
+                    raise UnsupportedVersion(f"cannot replay entry {entry.index}: {applied.reply}")
                 yield AppliedCommand(meta, header, body, applied)
         elif entry.kind == NOOP:
             gap = Micros(max(entry.log_time - self.log_time, 0))

@@ -20,15 +20,27 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from raftq import levels
-from raftq.errors import RaftqError
+from raftq.errors import RaftqError, UnsupportedVersion
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, Term
-from raftq.limits import LOG_TIME_SLEW
+from raftq.limits import FEATURE_LEVEL, LOG_TIME_SLEW
 
 Buffer = bytes | bytearray | memoryview
 
 _Value = TypeVar("_Value")
 Reply_co = TypeVar("Reply_co", covariant=True)
 Effect_co = TypeVar("Effect_co", covariant=True)
+
+
+class UnknownLevel(UnsupportedVersion):
+    """The reply to the activation of a level that this release lacks. No replay may go past it."""
+
+
+def check_known_level(level: int) -> None:
+    """Raises: UnknownLevel."""
+    if level > FEATURE_LEVEL:
+        raise UnknownLevel(
+            f"feature level {level} is not supported, the highest is {FEATURE_LEVEL}; upgrade raftq"
+        )
 
 
 class Meta(NamedTuple):

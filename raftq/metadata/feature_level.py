@@ -2,7 +2,7 @@
 
 from raftq import levels
 from raftq.errors import UnsupportedVersion
-from raftq.limits import FEATURE_LEVEL
+from raftq.machine import check_known_level
 from raftq.metadata.commands import ActivateLevel, Command
 from raftq.metadata.records import Backfill
 from raftq.metadata.replies import LevelReply
@@ -20,11 +20,8 @@ def activate(tables: Tables, command: ActivateLevel) -> LevelReply:
 
 def check_active(tables: Tables, command: Command) -> None:
     """Raises: UnsupportedVersion if the command needs a level that is not active or not known."""
-    if isinstance(command, ActivateLevel) and command.level > FEATURE_LEVEL:
-        raise UnsupportedVersion(
-            f"feature level {command.level} is not supported, the highest is {FEATURE_LEVEL}; "
-            "upgrade raftq"
-        )
+    if isinstance(command, ActivateLevel):
+        check_known_level(command.level)
     if command.required_level() > tables.level:
         raise UnsupportedVersion(
             f"this request needs feature level {command.required_level()} and level {tables.level} "

@@ -30,7 +30,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftq.errors import Busy, Corrupted
+from raftq.errors import Busy, Corrupted, UnsupportedVersion
 from raftq.ids import Offset
 from raftq.past import directory as directories
 from raftq.past.kept import KeptRange, cores_of, distinct, offsets_by_key, offsets_of, read_piece
@@ -154,6 +154,8 @@ def _check_needs(
             if not _begins_at_installed_snapshot(replica, machine):
                 for gap in needed_gaps(machine, ranges):
                     lowest_needed.setdefault(gap.key, gap.start)
+    except UnsupportedVersion:
+        raise  # A log that is too new is not damaged.
     except Exception as error:
         # Without a manifest or a state, nothing shows that the replica ever had kept files, so rule 3
         # cannot be applied. The failed replay is left to the audits, which report it themselves.

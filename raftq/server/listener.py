@@ -597,6 +597,7 @@ class ClientConnection(BufferedProtocol):
         request = self._requests[stream] = Request(frame.kind, frame.body, answer)
         request.flush = self._writer.flush
         request.knows_filters = self.age.knows_filters
+        request.knows_levels = self.age.knows_levels
         request.knows_singles = self._client.takes_removed
         request.recipient = self._writer.recipient
         if not self._access.policy.is_open:

@@ -221,6 +221,13 @@ class LogLeases:
 
     # --- Administration -------------------------------------------------------------------------
 
+    def prolong_archivers(self, ttl_us: int) -> None:
+        """Let the archivers' log leases last this long, until they are set again."""
+        for lease in self._leases.values():
+            if lease.is_archivers:
+                lease.ttl_us = ttl_us
+        self._save()
+
     def revoke(self, keys: list[LogLeaseKey], reason: str) -> None:
         """End these log leases against their holders' will."""
         for key in keys:

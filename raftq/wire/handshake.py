@@ -76,6 +76,9 @@ ROUTES: Final = "routes"
 FILTERS: Final = "filters"
 """The feature of clients that never copy a subscription without its filter."""
 
+LEVELS: Final = "levels"
+"""The feature of clients whose replays stop at a feature level that they do not know."""
+
 LOGIN: Final = "scram-sha-256"
 """The feature of clients that have credentials."""
 

@@ -2,8 +2,8 @@
 
 from typing import NamedTuple
 
-from raftq.errors import UnsupportedVersion
 from raftq.limits import FEATURE_LEVEL, FORMAT_VERSION
+from raftq.machine import check_known_level
 from raftq.queue.commands import layout
 from raftq.queue.commands.packing import exactly, packed
 
@@ -21,8 +21,5 @@ def encode_activate_level(level: int = FEATURE_LEVEL) -> bytes:
 def read_activate_level(header: bytes) -> ActivateLevel:
     """Raises: ProtocolError, UnsupportedVersion."""
     _, _, level = exactly(layout.ACTIVATE_LEVEL_STRUCT, header)
-    if level > FEATURE_LEVEL:
-        raise UnsupportedVersion(
-            f"feature level {level} is not supported, the highest is {FEATURE_LEVEL}; upgrade raftq"
-        )
+    check_known_level(level)
     return ActivateLevel(level)

@@ -9,20 +9,14 @@ from contextlib import closing
 from typing import Final
 
 from raftq import levels
-from raftq.errors import (
-    Corrupted,
-    InvalidArgument,
-    MomentOutOfRange,
-    ReplicaDamaged,
-    UnsupportedVersion,
-)
+from raftq.errors import Corrupted, InvalidArgument, MomentOutOfRange, ReplicaDamaged
 from raftq.host import Group
 from raftq.host.history import history_since, replay_starts
 from raftq.host.identity import PATH as IDENTITY_PATH
 from raftq.host.identity import group_directory
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
-from raftq.server.compat import old_audits, old_tables
+from raftq.server.compat import old_audits, old_replays, old_tables
 from raftq.server.context import NodeContext
 from raftq.server.controller.feature_level import applied_level
 from raftq.server.log_leases import LogLeaseKey
@@ -51,12 +45,20 @@ class LogExport:
         self._calls = calls
         self._context = context
         self._budget = ReadBudget(context)
+        old_replays.prolong_stored_leases(
+            context.log_leases,
+            agreed_level=context.host.identity.level,
+            supported_level=context.config.max_feature_level,
+        )
 
     @serves(ops.LOG_LEASE)
     async def _set_log_lease(self, call: ServerCall, fields: ops.SetLease) -> ops.LeaseReply:
         if not fields["holder"].isprintable():
             raise InvalidArgument("holder of log_lease must be printable")
         key = LogLeaseKey(user_id=call.request.user_id, number=fields["lease"])
+        if not call.request.knows_levels:
+            supported_level = self._context.config.max_feature_level
+            fields["ttl_us"] = old_replays.lease_micros(fields, supported_level)
         metadata = self._context.metadata.machine
         revision = 0
         if metadata is not None:
@@ -113,6 +115,9 @@ class LogExport:
                         group.log.listings.add(log_lease, names, tail)
             except OSError as error:
                 raise ReplicaDamaged(f"cannot list {directory!r}: {error.strerror}") from error
+        number = fields.get("group")
+        if names and number is not None and not call.request.knows_levels:
+            await old_replays.check_listed(number, group, host.identity.level)
         names = [name for name in names if name > after]
         return {
             "node": host.identity.name,
@@ -175,15 +180,11 @@ class LogExport:
             "until": max(group.raft.log_time(), log.log_time(last) or Micros(0)),
         }
         level = applied_level(group)
-        # Tools name their level from this one on. A replay passes over the commands that it does not
-        # know, so an older tool would show, or archive, a state that never existed.
+        # Tools name their level from this one on. An older replay passes over the commands that it
+        # does not know, so it would show, or archive, a state that never existed.
         if levels.FILTERS.at(level):
             if (fields.get("level") or 0) < level:
-                rule = levels.FILTERS if group.group else levels.SUBSCRIPTION_GRANTS
-                raise UnsupportedVersion(
-                    f"group {group.group} has used a feature such as {rule.subject}, so its log needs a tool "
-                    f"for feature level {level}; upgrade raftq where this command runs"
-                )
+                raise old_replays.refusal(group.group, level)
             reply["level"] = level
         return reply
 

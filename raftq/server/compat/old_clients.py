@@ -15,7 +15,7 @@ from raftq.observability.logs import logger
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
-from raftq.wire.handshake import FILTERS, GROWTH, PLACEMENT
+from raftq.wire.handshake import FILTERS, GROWTH, LEVELS, PLACEMENT
 
 _log = logger("raftq.server")
 
@@ -25,9 +25,10 @@ _QUEUES_MAX: Final = 1_000
 class ClientAge:
     """What the client of one connection does not follow, by the features of its HELLO."""
 
-    def __init__(self, features: Collection[str] = (FILTERS, GROWTH, PLACEMENT)) -> None:
+    def __init__(self, features: Collection[str] = (FILTERS, GROWTH, LEVELS, PLACEMENT)) -> None:
         self.ignores_growth = GROWTH not in features
         self.knows_filters = FILTERS in features
+        self.knows_levels = LEVELS in features
         self.ignores_moves = PLACEMENT not in features
         self.queues: dict[int, None] = {}
         """The last queues that it has received or leased from, if it does not follow moves."""

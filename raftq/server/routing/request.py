@@ -49,6 +49,7 @@ class Request:
         "is_long_poll",
         "kind",
         "knows_filters",
+        "knows_levels",
         "knows_singles",
         "name_queues",
         "on_cancel",
@@ -70,6 +71,8 @@ class Request:
         self.hops = hops
         self.knows_filters = True
         """False if it comes straight from a client that is older than subscription filters."""
+        self.knows_levels = True
+        """False if it comes straight from a client whose replays pass over an unknown feature level."""
         self.knows_singles = True
         """False if it comes straight from a client that is older than split batches."""
         self.group: GroupId | None = None

@@ -23,7 +23,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftq.batch import Stamp
-from raftq.errors import Busy
+from raftq.errors import Busy, UnsupportedVersion
 from raftq.ids import METADATA_GROUP, Offset, Partition, QueueId
 from raftq.past.directory import Chains
 from raftq.past.kept_checks import needed_gaps
@@ -366,6 +366,8 @@ def _verify_group(
             return _verify_with(member, usable_starts[-1], members, gone, partitions)
         except (Busy, FileNotFoundError):
             raise  # A running node has deleted a file. That is no finding; the audit can be run again.
+        except UnsupportedVersion:
+            raise  # A log that is too new is not damaged.
         except Exception as error:  # Any other failure of the state machine is a finding.
             problems.append(_finding(member.node, group, f"the log cannot be replayed: {error}"))
     return GroupHistory(group, bounds=(), findings=tuple(problems))

@@ -103,7 +103,8 @@ LOG_LEASE = Operation("log_lease", SetLease, LeaseReply, "audit")
 ends it. `after` pairs groups with the index after which their entries stay whole, and `hold_others` keeps
 all entries of other groups. `refused` is the reason if the node does not grant it. With
 `is_ended`, an administrator has ended it, and the node refuses that number until the caller ends it too
-or stops asking. An archiver, for which nodes leave room, has `hold_others` and the `holder` "archive"."""
+or stops asking. An archiver, for which nodes leave room, has `hold_others` and the `holder` "archive".
+If it lacks the feature `levels` and asks for 10 minutes, it gets a day."""
 
 
 class LogLeaseShare(TypedDict):
@@ -179,7 +180,9 @@ class FileNames(TypedDict):
 LOG_FILES = Operation("log_files", ListFiles, FileNames, "audit")
 """The responding node's own log files, sorted, after the name `after`: those of `group`, or without it
 those of the data directory. `tail` is the segment being written and its length so far. Under the log
-lease `lease`, a group's first listing is repeated, and its files stay readable as they were."""
+lease `lease`, a group's first listing is repeated, and its files stay readable as they were.
+A client whose replays stop at an unknown feature level names the feature `levels`. Others cannot list a log
+at level 8 or higher."""
 
 
 class ReadFile(TypedDict):

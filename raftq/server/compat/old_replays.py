@@ -1,0 +1,125 @@
+"""Protects the log readers of releases up to 0.7.0 from a group that raises its level by itself.
+
+Rules:
+
+1. Their replays pass over an activation that they do not know, and would show states that never existed.
+   They check a node's level only when they begin (`old_audits`), so each listing of a replica is checked
+   too. A read needs no check, because it ends at the tail of its listing.
+2. The files of a restarted or lagging replica are ahead of its state, so unapplied entries count.
+3. Their archiver exits when a log is refused, which any send can cause. Its log lease therefore lasts long
+   enough for an operator to upgrade it. Otherwise the archive would get a gap within minutes.
+
+This module can be deleted once those releases need not be served.
+"""
+
+import asyncio
+from typing import Final
+
+from raftq import levels
+from raftq.errors import Corrupted, UnsupportedVersion
+from raftq.host import Group
+from raftq.ids import METADATA_GROUP, GroupId, Index
+from raftq.limits import REPAIR_RESPONSE_BYTES, SECOND
+from raftq.queue.commands import layout
+from raftq.queue.commands.activate import read_activate_level
+from raftq.raft.entry import COMMANDS, Entry, commands
+from raftq.server.controller.feature_level import applied_level
+from raftq.server.log_leases import LogLeases
+from raftq.storage.group_log import GroupLog
+from raftq.wire import operations as ops
+
+ARCHIVER_LEASE_MICROS: Final = 86_400 * SECOND
+"""The alert `RaftqArchiveBehind` reports a missing archiver for as long."""
+_REQUESTED_LEASE_MICROS: Final = 600 * SECOND
+"""What the released archivers ask for. A program that asks for another duration gets that."""
+
+_UNKNOWN_RULE: Final = levels.FULL_KEY_SCANS
+"""A rule of the first level that those releases do not know."""
+
+
+def refusal(group: GroupId, level: int) -> UnsupportedVersion:
+    """The error for a tool that is too old for a log at this level."""
+    if _UNKNOWN_RULE.at(level):
+        cause = "has raised its feature level, as a group does by itself when a queue needs that"
+    else:
+        rule = levels.SUBSCRIPTION_GRANTS if group == METADATA_GROUP else levels.FILTERS
+        cause = f"has used a feature such as {rule.subject}"
+    return UnsupportedVersion(
+        f"group {group} {cause}, so its log needs a tool for feature level {level}; "
+        "upgrade raftq where this command runs"
+    )
+
+
+async def check_listed(number: GroupId, group: Group | None, agreed_level: int) -> None:
+    """Apply rule 1 to files that were just listed. Raises: UnsupportedVersion."""
+    if number == METADATA_GROUP or not _UNKNOWN_RULE.at(agreed_level):
+        return
+    level = None if group is None else await _stored_level(group)
+    if level is None:
+        raise UnsupportedVersion(
+            f"this replica of group {number} is not running, and its log may need a tool for feature "
+            f"level {agreed_level}; try again, or upgrade raftq where this command runs"
+        )
+    if _UNKNOWN_RULE.at(level):
+        raise refusal(number, level)
+
+
+async def _stored_level(group: Group) -> int | None:
+    """The highest level that the replica has applied or its entries activate; None if it has stopped."""
+    log = group.log
+    last_index = log.last_index
+    checked_through = 0
+    level = 0
+    while not group.stopped:
+        checked_through = max(checked_through, group.applied_index, log.extent.gone_through)
+        if checked_through >= last_index:
+            return max(level, applied_level(group))
+        entries = _readable_entries(log, Index(checked_through + 1), Index(last_index + 1))
+        level = max([level, *map(_activated_level, entries)])
+        # An unreadable entry is passed over, because no replay can apply it either.
+        checked_through += len(entries) or 1
+        await asyncio.sleep(0)
+    return None
+
+
+def _readable_entries(log: GroupLog, start: Index, stop: Index) -> list[Entry]:
+    """Some entries from `start` on; none if that one cannot be read."""
+    for max_bytes in (REPAIR_RESPONSE_BYTES, 1):
+        try:
+            return log.held(start, stop, max_bytes)
+        except (Corrupted, LookupError, OSError):
+            continue
+    return []
+
+
+def _activated_level(entry: Entry) -> int:
+    """The highest level that the entry activates, or 0."""
+    if entry.kind != COMMANDS:
+        return 0
+    activated = (
+        read_activate_level(header).level
+        for header, _ in commands(entry)
+        if header and header[0] == layout.ACTIVATE_LEVEL
+    )
+    return max(activated, default=0)
+
+
+def lease_micros(fields: ops.SetLease, supported_level: int) -> int:
+    """How long an old reader's log lease lasts, by rule 3.
+
+    The agreed level would come too late, because a stalled group activates it before the next renewal.
+    """
+    is_archivers = fields.get("hold_others") and fields["holder"] == ops.ARCHIVER_HOLDER
+    has_usual_duration = fields["ttl_us"] == _REQUESTED_LEASE_MICROS
+    if is_archivers and has_usual_duration and _UNKNOWN_RULE.at(supported_level):
+        return ARCHIVER_LEASE_MICROS
+    return fields["ttl_us"]
+
+
+def prolong_stored_leases(leases: LogLeases, *, agreed_level: int, supported_level: int) -> None:
+    """Apply rule 3 at a node's start, because the last upgraded node may never get a renewal.
+
+    The file does not say whether an archiver is old. A current one shortens its log lease when it renews it.
+    """
+    if _UNKNOWN_RULE.begins(agreed_level, supported_level):
+        leases.prolong_archivers(ARCHIVER_LEASE_MICROS)
