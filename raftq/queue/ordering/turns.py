@@ -22,9 +22,11 @@ class Turns:
 
     def __init__(self) -> None:
         self._first = OrderedDict[int, None]()
+        """The earliest keys, up to `LOOSE_TURNS` of them."""
         self._key_at = Column("Q")
         """The keys behind `_first`, by the number of their turn."""
         self._numbers = OffsetIndex()
+        """The numbers of their turns, by key."""
         self._later = RangeSet()
         """The same numbers, ascending."""
         self._next = 0
@@ -33,6 +35,7 @@ class Turns:
         return len(self._first) + self._numbers.size
 
     def first(self) -> int | None:
+        """Return the key whose turn it is; None if there is none."""
         for key in self._first:
             return key
         return self._key_at[self._key_at.first] if self._numbers.size else None
@@ -48,16 +51,22 @@ class Turns:
             self._next += 1
 
     def discard(self, key: int) -> None:
+        """Remove the key, if it has a turn."""
         if key in self._first:
             del self._first[key]
-        elif self._numbers.size and (number := self._numbers.first(key)) is not None:
+            return
+        number = self._numbers.first(key) if self._numbers.size else None
+        if number is not None:
             self._numbers.discard(key, number)
             self._later.remove(number, number + 1)
-            self._key_at.forget_below(next(iter(self._later))[0] if self._later else self._next)
+            earliest, _ = next(iter(self._later), (self._next, self._next))
+            self._key_at.forget_below(earliest)
 
     def encoded(self) -> Chunks:
-        """An array of the keys."""
-        first, key_at, (starts, stops) = list(self._first), copy(self._key_at), self._later.chunks()
+        """Return the keys in their order, as chunks that later changes do not reach."""
+        first = list(self._first)
+        key_at = copy(self._key_at)
+        starts, stops = self._later.chunks()
 
         def keys() -> Iterator[int]:
             yield from first
