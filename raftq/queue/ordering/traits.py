@@ -24,6 +24,7 @@ from raftq.queue.structures.spans import Span, SpanFields, as_spans, joined
 MOVED_VALUES = 1 << 20
 """The most values that one `fold` moves out of the array."""
 _PIECE: Final = 4_096
+"""The values that a search copies at a time."""
 _MARK: Final = b"\xff"
 """Higher than any priority."""
 _MARKED_RUN: Final = re.compile(b"(\xff\xff*)")
@@ -31,11 +32,13 @@ _MARKED_RUN: Final = re.compile(b"(\xff\xff*)")
 
 @cache
 def _run_of(value: int) -> re.Pattern[bytes]:
+    """Return the pattern for a run of this byte value."""
     return re.compile(re.escape(bytes([value])) + b"+")
 
 
 @cache
 def _short_run_of(value: int) -> re.Pattern[bytes]:
+    """Return the pattern for a run of at most 256, so that a match never reads a whole backlog."""
     # A literal first byte makes the search several times faster.
     return re.compile(re.escape(bytes([value])) * 2 + b"{0,255}")
 
@@ -77,9 +80,10 @@ class Column:
         return (self._dense - self._first) * self._values.itemsize
 
     def encoded_unfolded(self, filler: int) -> tuple[int, Chunks]:
-        """As `encoded`, but as if nothing was folded and the dropped values were `filler`."""
+        """Encode it as if nothing was folded, with `filler` for the dropped values."""
         sparse = (self._sparse or SparseValues()).frozen()
-        code, dense = self._values.typecode, self._dense
+        code = self._values.typecode
+        dense = self._dense
         step = chunks.CHUNK_BYTES // self._values.itemsize
         starts = range(self._first, dense, step)
         rest = array_chunks(self._values, dense - self._base).parts
@@ -101,10 +105,12 @@ class Column:
     ) -> Steps:
         """Load the result of `encoded` into an empty column."""
         self._first = first
-        self._base = self._dense = folded[0] if folded else first
+        self._base = self._dense = first
         if folded:
+            dense, pages = folded
+            self._base = self._dense = dense
             self._sparse = SparseValues()
-            yield from self._sparse.restore(self._values.typecode, folded[1])
+            yield from self._sparse.restore(self._values.typecode, pages)
         for part in read_bytes(values):
             self._values.frombytes(part)
             yield
@@ -121,6 +127,7 @@ class Column:
     __getitem__ = get
 
     def values(self, start: int, stop: int) -> list[int]:
+        """Return the values of [start, stop), with 0 for those that were dropped."""
         if start >= self._dense:
             return self._values[start - self._base : stop - self._base].tolist()
         found = [0] * (stop - start)
@@ -136,7 +143,8 @@ class Column:
         """The parts of [start, stop) that have values, ascending."""
         if self._sparse:
             yield from self._sparse.runs(max(start, self._first), stop)
-        if (start := max(start, self._dense)) < stop:
+        start = max(start, self._dense)
+        if start < stop:
             yield self._values, self._base, start, stop
 
     def _backwards(self, start: int, stop: int) -> Iterator[tuple[int, bytes]]:
@@ -160,12 +168,14 @@ class Column:
 
     def last_with(self, value: int, stop: int, most: int) -> list[int]:
         """The last `most` offsets below `stop` that have this value, descending."""
-        size, wanted = self._values.itemsize, array(self._values.typecode, (value,)).tobytes()
+        size = self._values.itemsize
+        wanted = array(self._values.typecode, (value,)).tobytes()
         found: list[int] = []
         for start, piece in self._backwards(0, stop):
             end = len(piece)
             while (at := piece.rfind(wanted, 0, end)) >= 0:
-                found += () if at % size else (start + at // size,)
+                if at % size == 0:  # Otherwise the bytes belong to two values.
+                    found.append(start + at // size)
                 end = at + size - 1
             if len(found) >= most:
                 break
@@ -175,7 +185,8 @@ class Column:
         """The first offset in (start, stop) whose value differs from that at `start`, or `stop`."""
         if start < self._dense:
             return next((at for at in range(start, stop) if self[at] != self[start]), stop)
-        values, base = self._values, self._base
+        values = self._values
+        base = self._base
         value = values[start - base]
         while start < stop and values[start - base] == value:
             start += 1
@@ -202,6 +213,7 @@ class Column:
     def _take_folded(
         self, value: int, start: int, stop: int, count: int, taken: list[SpanFields]
     ) -> int:
+        """Do the work of `take` for a range that begins in the folded part."""
         for low, high in self.where(value, start, stop):
             if count:
                 taken.append((low, min(high, low + count), 0, 0, ()))
@@ -219,11 +231,13 @@ class Column:
             taken: list[SpanFields] = []
             self._take_folded(value, start, stop, count, taken)
             return [edge for part in joined(as_spans(taken)) for edge in part]
-        byte, size = bytes([value]), 8 * count
+        byte = bytes([value])
+        size = 8 * count
         edges: list[int] = []
         while count:
             assert start < stop, "the range has too few such messages"
             end = min(start + size, stop)
+            # Mark the wanted messages, and split at their runs. The lengths add up to the edges.
             marked = self._bytes(start, end).replace(byte, _MARK, count)
             parts = _MARKED_RUN.split(marked[: marked.rfind(_MARK) + 1])
             found = list(accumulate(map(len, parts), initial=start))[1:-1]
@@ -231,13 +245,15 @@ class Column:
                 del edges[-1], found[0]
             edges += found
             count -= marked.count(_MARK)
-            start, size = end, 2 * size
+            start = end
+            size *= 2
         return edges
 
     def find(self, value: int, start: int, stop: int) -> int:
         """The first offset in [start, stop) with this byte value, or `stop`."""
         if start < self._dense:
-            return next(self.where(value, start, stop), (stop,))[0]
+            first, _ = next(self.where(value, start, stop), (stop, stop))
+            return first
         base = self._base
         found = _short_run_of(value).search(self._values, start - base, stop - base)
         return stop if found is None else base + found.start()
@@ -245,23 +261,28 @@ class Column:
     def end_of_last(self, value: int, start: int, stop: int) -> int:
         """The offset after the last one in [start, stop) with this byte value, or `start`."""
         for begin, piece in self._backwards(start, stop):
-            if (at := piece.rfind(value)) >= 0:
+            at = piece.rfind(value)
+            if at >= 0:
                 return begin + at + 1
         return start
 
     def grouped(self, spans: list[Span], groups: int) -> list[list[Span]]:
         """The spans by value, split where it changes. Values are below `groups`."""
         found: list[list[Span]] = [[] for _ in range(groups)]
-        values, base, dense = self._values, self._base, self._dense - self._base
+        values = self._values
+        base = self._base
+        dense = self._dense - self._base
         for span in spans:
-            low, high = span.start - base, span.stop - base
+            low = span.start - base
+            high = span.stop - base
             if low >= dense and (
                 high - low == 1 or values[low:high].count(values[low]) == high - low
             ):
                 found[values[low]].append(span)
             else:
+                _, _, count, failures, history = span
                 for start, stop, value in self.runs(span.start, span.stop):
-                    found[value].append(Span(start, stop, *span[2:]))
+                    found[value].append(Span(start, stop, count, failures, history))
         return found
 
     def runs(self, start: int, stop: int) -> Iterator[tuple[int, int, int]]:
@@ -278,13 +299,19 @@ class Column:
             start = end
 
     def _folded_runs(self, start: int, stop: int) -> list[tuple[int, int, int]]:
+        """Do the work of `runs` for a range that begins in the folded part. Dropped values are in no run."""
         found: list[tuple[int, int, int]] = []
+        last_end = last_value = None
         for values, base, low, high in self._stored(start, stop):
             end = low
             for value, equal in groupby(values[low - base : high - base]):
-                begin = found.pop()[0] if found and found[-1][1:] == (end, value) else end
+                begin = end
+                if last_end == end and last_value == value:  # The run continues from another part.
+                    begin, _, _ = found.pop()
                 end += len(list(equal))
                 found.append((begin, end, value))
+                last_end = end
+                last_value = value
         return found
 
     def count(self, value: int, start: int, stop: int) -> int:
@@ -303,13 +330,14 @@ class Column:
                     yield begin + found.start(), begin + found.end()
 
     def _bytes(self, start: int, stop: int) -> bytes:
-        """`start` is in the array."""
+        """Return the values of [start, stop) as bytes. `start` must be in the array."""
         return self._values[start - self._base : max(stop, start) - self._base].tobytes()
 
     def forget_below(self, offset: int) -> None:
         """Drop the values below `offset`."""
         if offset >= self._dense:
-            self._first, self._sparse = offset, None
+            self._first = offset
+            self._sparse = None
             self._begin_array(offset)
         elif self._sparse and offset > self._first:
             self._first = offset
@@ -319,19 +347,23 @@ class Column:
         """Drop the values of these offsets. Those behind `MOVED_VALUES` others need another call."""
         if self._sparse:
             self._sparse.remove(gone)
-        end, left, kept = self._dense, MOVED_VALUES, list[Run]()
+        end = self._dense
+        left = MOVED_VALUES
+        kept: list[Run] = []
         for start, stop in gone.covered(end, self._base + len(self._values)):
             kept.append((self._values, self._base, end, min(start, end + left)))
             if start - end > left:
                 end += left
                 break
-            left, end = left - (start - end), stop
+            left -= start - end
+            end = stop
         if kept:
             self._sparse = self._sparse or SparseValues()
             self._sparse.extend(kept)
             self._begin_array(end)
 
     def _begin_array(self, offset: int) -> None:
+        """Stop reading the array below `offset`."""
         self._dense = offset
         # Compact once half is unused, so that each value is moved once on average.
         if 2 * (offset - self._base) > len(self._values):
@@ -367,7 +399,7 @@ class Traits:
                 column.fold(gone)
 
     def requeue_work(self, spans: list[Span]) -> int:
-        """With keys, each message may go to a FIFO of its own."""
+        """Return the work of requeuing these spans. With keys, each message may go to a FIFO of its own."""
         return len(spans) if self.keys is None else sum([span.stop - span.start for span in spans])
 
     def reach(self, ranges: Iterable[tuple[int, int]], stop: int, most: int) -> tuple[int, int]:
@@ -375,7 +407,8 @@ class Traits:
 
         Also returns that number of spans.
         """
-        spans, levels = 0, self.levels
+        spans = 0
+        levels = self.levels
         for low, high in ranges:
             is_mixed = self.keys is not None or (
                 levels is not None and levels.count(levels[low], low, high) < high - low
@@ -393,6 +426,7 @@ class Traits:
         ]
 
     def restore(self, encoded: list[Any]) -> Steps:
+        """Replace the columns with those of `encoded`."""
         keys, levels, times = encoded
         self.keys = None if keys is None else Column("Q")
         self.levels = None if levels is None else Column("B")
