@@ -32,6 +32,8 @@ from raftq.sim.delivery_scenario import (
     key_has_more_than_its_limit,
     leader_changes_with_empty_bucket,
     requeued_message_comes_first,
+    urgent_message_follows_backlog,
+    urgent_message_leads_its_key,
 )
 from raftq.sim.deployment.setup import Setup
 from raftq.sim.failover import run_failover, run_failover_scenario
@@ -402,6 +404,12 @@ def _filtering(*, has_users: bool = False) -> Plan:
     return _light(nodes=1, seconds=8, faults=0, setup=Setup(has_users), crossing=crossing)
 
 
+def _deep() -> Plan:
+    """A short run of one node without faults, which has small bounds and busy queues beyond them."""
+    crossing = Crossing(None, None, pace=1.0, is_deep=True)
+    return _light(nodes=1, seconds=10, faults=0, setup=Setup(), crossing=crossing)
+
+
 def _hogging(kind: str, *, nodes: int = 1, seconds: int = 20, budget: int = 256 * KIB) -> Plan:
     """A run without faults, with a small budget for buffers and hogs of one kind that outlast it."""
     hogs = partial(HogLoad, kinds=(kind,), stall_seconds=(seconds,))
@@ -421,6 +429,9 @@ _NO_SUBSCRIPTION: Final = r"a partition lacked \S+, or expired it during use"
 _SLOW_FAILOVER: Final = r"[\w -]+, begun at .* have been a fast, connected majority"
 _LATE_CALL: Final = r"[\w' -]+, begun at .*, did not end within its bound"
 _MANY_ELECTIONS: Final = r"group \d+ had \d+ elections"
+_FREE: Final = r"\(\d+, \d+\): offset \d+ of \S+ is free at feature level \d+, but "
+_STALLED: Final = _FREE + "(nothing is deliverable|a receive got nothing)"
+_OVERTAKEN: Final = _FREE + "lower priorities went first"
 _GROWING: Final = r"still growing after \d+ rounds: .*"
 
 KNOWN_BUGS: Final[dict[str, Bug]] = {
@@ -649,6 +660,10 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
     ),
     "letter-returns-to-all": Bug(_filtering(), r"\S+ got another's dead letter"),
     "grant-covers-others": Bug(_filtering(has_users=True), r"\S+ was allowed to use"),
+    "window-stalls-keys": Bug(_deep(), _STALLED),
+    "urgent-not-scanned": Bug(_deep(), _OVERTAKEN),
+    "priority-covers-run": Bug(_light(scenario=urgent_message_leads_its_key, nodes=1), _OVERTAKEN),
+    "level-not-raised": Bug(_light(scenario=urgent_message_follows_backlog, nodes=1), _OVERTAKEN),
     "release-stops-at-oldest": Bug(SHORT_AGEING, _GROWING + "group-1/segment"),
     "columns-not-folded": Bug(SHORT_AGEING, _GROWING + r"Column\._values"),
     "client-keeps-queues": Bug(QUEUE_CHURN, _GROWING + r"AsyncClient\._producers"),

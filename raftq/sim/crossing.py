@@ -11,8 +11,10 @@ from raftq.host.tuning import Tuning
 from raftq.sim.backups.judging import Judge, Subjects
 from raftq.sim.backups.operations import FURTHER_MISHAPS, MISHAPS, BackupOperator
 from raftq.sim.backups.sites import Sites
+from raftq.sim.bounds import is_deep
 from raftq.sim.checks.coverage import (
     APPENDS,
+    DEEP,
     EFFECTS,
     ERASURE,
     FILTERING,
@@ -35,6 +37,7 @@ from raftq.sim.deployment.users import Grants
 from raftq.sim.environment.entropy import SimEntropy, generator
 from raftq.sim.environment.loop import MICROS
 from raftq.sim.workloads.appending import CRASH_IN_BURSTS, CRASHES, AppendLoad
+from raftq.sim.workloads.deep import DeepLoad
 from raftq.sim.workloads.filtering import FilteredSampleLoad
 from raftq.sim.workloads.pipeline import PACE, PipelineLoad
 from raftq.sim.workloads.removing import SIZE_LIMITS, RemovalLoad
@@ -46,8 +49,8 @@ WORKLOAD_TURNS: Final = (APPENDS, PIPELINE, REMOVAL, LIMITS, REMOVAL, PIPELINE, 
 ACTION_TURNS: Final = (*ON_A_COPY, None, None, *ON_A_COPY, None, None, None)
 """A run with all workloads and copies would cost too much.
 
-The periods have no common factor, also with `SCALING_EVERY`, `ERASURE_TURNS`, `FILTER_TURNS` and `draw_setup`,
-so every combination comes up.
+The periods have no common factor, also with `SCALING_EVERY`, `ERASURE_TURNS`, `FILTER_TURNS`, `DEEP_TURNS`
+and `draw_setup`, so every combination comes up.
 """
 SCALING_EVERY: Final = 5
 ERASURE_TURNS: Final = (False, True, True)
@@ -70,13 +73,15 @@ class Crossing(NamedTuple):
     scales: bool = False
     """Whether its first fault is a join, a drain or a removal."""
     pace: float = PACE
-    """Stretches the pauses of the pipeline and the topic."""
+    """Stretches the pauses of the pipeline, the topic and the deep queues."""
     is_thorough: bool = False
     """Whether `CopyCheck` also applies the rules that take further calls."""
     erase_within: int = 0
     """The nodes' period for erasure in seconds, or 0."""
     has_filters: bool = False
     """Whether the main workload and the samples have filtered subscriptions, and a topic is added."""
+    is_deep: bool = False
+    """Whether the bounds are small, and queues are added that go beyond them."""
 
 
 def draw_crossing(seed: int) -> Crossing:
@@ -90,6 +95,7 @@ def draw_crossing(seed: int) -> Crossing:
         scales=seed % SCALING_EVERY == 0,
         erase_within=ERASE_SECONDS if workload == REMOVAL and _erases(seed) else 0,
         has_filters=FILTER_TURNS[seed % len(FILTER_TURNS)],
+        is_deep=is_deep(seed),
     )
 
 
@@ -100,7 +106,7 @@ def _erases(seed: int) -> bool:
 def draw_focused_crossing(seed: int, workload: str) -> Crossing:
     """For a run that was asked to have this workload. It has further mishaps, and thorough checks."""
     crossing = draw_crossing(seed)._replace(
-        workload=workload, is_thorough=True, erase_within=0, has_filters=False
+        workload=workload, is_thorough=True, erase_within=0, has_filters=False, is_deep=False
     )
     if workload == REMOVAL and _erases(seed):
         return crossing._replace(erase_within=FOCUSED_ERASE_SECONDS)
@@ -123,6 +129,8 @@ def next_seed_for(pair: Pair, first: int) -> int:
 def _allows(seed: int, pair: Pair) -> bool:
     crossing = draw_crossing(seed)
     if (pair.subject in WITH_FILTERS or pair.action == FILTERING) and not crossing.has_filters:
+        return False
+    if pair.subject == DEEP and not crossing.is_deep:
         return False
     if pair.subject == GRANTS and not draw_setup(seed).has_users:
         return False
@@ -172,6 +180,8 @@ class Crossings:
         self._loads: list[SideLoad] = [samples(cluster, generator(seed, "samples"))]
         if crossing.has_filters:
             self._loads.append(TopicLoad(cluster, generator(seed, "topic"), pace=crossing.pace))
+        if crossing.is_deep:
+            self._loads.append(DeepLoad(cluster, generator(seed, "deep"), pace=crossing.pace))
         key_logs = KeyLogs()
         cluster.monitor.on_commit.append(key_logs.committed)
         twin = None

@@ -57,6 +57,35 @@ async def requeued_message_comes_first(driver: ScenarioDriver) -> None:
     await _with_client(driver, steps)
 
 
+async def urgent_message_leads_its_key(driver: ScenarioDriver) -> None:
+    """Ordinary messages directly follow an urgent one of their key, and then comes another key's urgent one."""
+
+    async def steps(client: AsyncClient) -> None:
+        await client.create_queue(_QUEUE, partitions=1, ordering="key", priorities=2)
+        await client.send(_QUEUE, b"urgent", key=b"a", priority=1)
+        await client.send_many(_QUEUE, _BODIES, keys=b"a")
+        await client.send(_QUEUE, b"urgent", key=b"b", priority=1)
+        await driver.pause(1.0, 1.5)
+        await client.receive(_QUEUE, max_messages=4)
+
+    await _with_client(driver, steps)
+
+
+async def urgent_message_follows_backlog(driver: ScenarioDriver) -> None:
+    """An urgent message arrives while a consumer slowly works through a backlog of other keys."""
+
+    async def steps(client: AsyncClient) -> None:
+        await client.create_queue(_QUEUE, partitions=1, ordering="key", priorities=2)
+        keys = [b"%d" % number for number in range(200)]
+        await client.send_many(_QUEUE, keys, keys=keys)
+        await client.receive(_QUEUE, max_messages=1)
+        await client.send(_QUEUE, b"urgent", key=b"other", priority=1)
+        while await client.receive(_QUEUE, max_messages=2):
+            await driver.pause(0.05, 0.1)
+
+    await _with_client(driver, steps)
+
+
 async def _with_client(
     driver: ScenarioDriver, steps: Callable[[AsyncClient], Coroutine[Any, Any, None]]
 ) -> None:

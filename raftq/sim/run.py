@@ -23,6 +23,7 @@ from raftq.env import Environment
 from raftq.host.tuning import Tuning
 from raftq.ids import Micros, QueueId
 from raftq.limits import FEATURE_LEVEL
+from raftq.sim import bounds
 from raftq.sim.checks import coverage
 from raftq.sim.checks.ledger import Availability
 from raftq.sim.checks.replication import ViolationError
@@ -217,6 +218,7 @@ def run_plan(seed: int, plan: Plan, *, table: bool = False) -> Result:
             patch("raftq.storage.keys.index.TAIL_ROWS", choose.choice(INDEX_ROWS)),
             patch("raftq.server.keys.read.PAGE_MESSAGES", choose.choice(PAGE_MESSAGES)),
             patch("raftq.queue.producing.filtering.KEPT_RANGES", choose.choice(FILTERED_RANGES)),
+            bounds.replaced(bounds.draw_small_bounds(seed) if _is_deep(seed, plan) else {}),
         ):
             violations = violations_of(loop, run.execute, run.cluster.monitor.violations)
         result = Result.of(loop, seed, run.initial_nodes, violations, run.counters())
@@ -227,8 +229,21 @@ def has_ready_cancels(seed: int) -> bool:
     return generator(seed, "has ready cancels").randrange(READY_CANCELS_ONE_IN) == 0
 
 
+def _is_deep(seed: int, plan: Plan) -> bool:
+    """Whether the run has small bounds. Without a crossing, only the main workload goes beyond them."""
+    if plan.crossing is not None:
+        return plan.crossing.is_deep
+    return _draws_all_faults(plan) and bounds.is_deep(seed)
+
+
+def _draws_all_faults(plan: Plan) -> bool:
+    return plan.scenario is None and plan.faults > 0 and not plan.kinds
+
+
 def _first_rule(seed: int, plan: Plan) -> levels.Rule:
-    """What the cluster supports from the start. Half of the upgrades with filters add nothing else."""
+    """What the cluster supports from the start. Many upgrades begin just below the level that a workload needs."""
+    if _is_deep(seed, plan) and generator(seed, "first rule if deep").randrange(2):
+        return levels.FILTERS
     if plan.crossing and plan.crossing.has_filters and generator(seed, "first rule").randrange(2):
         return levels.REMOVAL
     return levels.FAIR_QUEUES if plan.limits else levels.BASE
@@ -280,7 +295,7 @@ class _Run:
         self.duration = Micros(plan.seconds * MICROS)
         self.quiet = Micros(self.duration // QUIET_SHARE)
         moving = generator(seed, "moves")
-        draws_all = plan.scenario is None and plan.faults > 0 and not plan.kinds
+        draws_all = _draws_all_faults(plan)
         has_drawn_moves = moving.randrange(MOVES_ONE_IN) == 0
         self._has_moves = plan.moves or (draws_all and has_drawn_moves)
         has_probes = plan.scenario is None and plan.faults > 0

@@ -3,13 +3,11 @@
 No table is exempt from the check. If a new one has a bound that a run does not reach, add it here.
 """
 
-import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager
 from typing import Final
-from unittest import mock
 
 from raftq.limits import KIB, SECOND
+from raftq.sim.bounds import replaced
 
 _BOUNDS: Final[dict[str, object]] = {
     "client.consuming.flow.CREDIT_US": 3 * SECOND,
@@ -51,15 +49,6 @@ _BOUNDS: Final[dict[str, object]] = {
 }
 
 
-@contextmanager
-def shortened() -> Iterator[None]:
-    """Replace each bound in its module, and those of `limits` wherever they are imported."""
-    modules = [module for name, module in sys.modules.items() if name.startswith("raftq.")]
-    with ExitStack() as undo:
-        for path, value in _BOUNDS.items():
-            home, _, name = f"raftq.{path}".rpartition(".")
-            usual = getattr(sys.modules[home], name)
-            for module in modules if home == "raftq.limits" else [sys.modules[home]]:
-                if vars(module).get(name) is usual:
-                    undo.enter_context(mock.patch.object(module, name, value))
-        yield
+def shortened() -> AbstractContextManager[None]:
+    """Replace each bound for the length of a block."""
+    return replaced(_BOUNDS)

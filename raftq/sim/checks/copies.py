@@ -17,8 +17,13 @@ A thorough check has two more rules, which take further calls:
 
 8. The first receive stays within the delivery limits.
 9. A ready message is delivered, unless it waits for an earlier one of its key.
+
+Every check applies rule 9 beside distant reminders, and this one if it knows of urgent messages:
+
+10. Soon after the copy is made, lower priorities get only their share while an urgent message waits.
 """
 
+import asyncio
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -40,7 +45,6 @@ from raftq.errors import Conflict, OffsetOutOfRange
 from raftq.ids import Partition
 from raftq.queue.config import BY_KEY, BY_TIME, QueueConfig
 from raftq.queue.delivery_limits import DeliveryLimits, KeyLimits, limits_of
-from raftq.queue.ordering.per_key import WINDOW
 from raftq.queue_options import DELIVERY_OPTIONS, OPTIONS
 from raftq.sim.checks.filter_model import WANTED_BY_ALL
 from raftq.sim.checks.partition_model import ends_messages
@@ -56,6 +60,8 @@ _WRITTEN_KEYS: Final = 3
 _VISIBILITY_SECONDS: Final = 3_600
 _WAIT_SECONDS: Final = 0.25
 _WAITS_MAX: Final = 240
+_INDEX_SECONDS: Final = 3.0
+"""The time that a copy has to raise its feature level, and to index its backlog."""
 
 
 class Record(NamedTuple):
@@ -100,6 +106,10 @@ class Expected:
     """Those that must be among its dead letters."""
     not_due: AbstractSet[Record] = frozenset()
     """Those whose delay outlasts the check."""
+    urgent: AbstractSet[Record] = frozenset()
+    """Owed ones of the highest priority that are ready, and the only ones of their keys."""
+    less_urgent: AbstractSet[Record] = frozenset()
+    """Those of any lower priority."""
     arrivals: AbstractSet[bytes] = frozenset()
     """Bodies that may follow the prefix, because the copy of another queue forwards its dead letters here."""
     knows_all_keys: bool = False
@@ -307,11 +317,26 @@ class CopyCheck:
         if throttles:
             self._check_limits(await self._receive(subscription, wait=_WAIT_SECONDS))
             await self._lift(throttles)
+        await self._check_priorities(subscription)
         described = await self._drain(subscription, waits=waits)
         if subscription == _SUBSCRIPTION:
             await self._client.unsubscribe(self._queue, subscription)
         self.delivered.sort()
         return described
+
+    async def _check_priorities(self, subscription: str) -> None:
+        """Apply rule 10: of two messages in a row, only one can be the share of the lower priorities."""
+        urgent = (self.expected.urgent & set(self.history)) - self._removable
+        if not urgent:
+            return
+        await asyncio.sleep(_INDEX_SECONDS)
+        received = await self._receive(subscription, wait=_WAIT_SECONDS, count=2)
+        lower = Counter(each.partition for each in received if each in self.expected.less_urgent)
+        for waiting in sorted(urgent - set(self.delivered)):
+            if lower[waiting.partition] > 1:
+                raise ViolationError(
+                    f"in {self._queue!r}, lower priorities went before {waiting!r:.200}"
+                )
 
     async def _check_filtered(
         self, name: str, described: QueueDescription, *, consumes: bool
@@ -344,12 +369,12 @@ class CopyCheck:
                 return described
         raise ViolationError(f"in {self._queue!r}, a subscription does not deliver: {unfinished}")
 
-    async def _receive(self, subscription: str, *, wait: float) -> list[Record]:
+    async def _receive(self, subscription: str, *, wait: float, count: int = 1_000) -> list[Record]:
         """Receive once, and acknowledge."""
         messages = await self._client.receive(
             self._queue,
             subscription=subscription,
-            max_messages=1_000,
+            max_messages=count,
             wait=wait,
             visibility_timeout=_VISIBILITY_SECONDS,
         )
@@ -421,21 +446,23 @@ class CopyCheck:
         left = self._owed(subscription, described) - self.expected.transient - set(self.delivered)
         return [each for each in left if each.partition == partition]
 
-    def _can_deliver(self, counts: SubscriptionCounts, undelivered: Iterable[Record]) -> bool:
+    def _can_deliver(self, counts: SubscriptionCounts, undelivered: Sequence[Record]) -> bool:
         """Whether a partition has a ready message that nothing may hold up, once the limits are lifted."""
         if not counts.ready:
             return False
         blocking = counts.in_flight + counts.delayed
         if not blocking:
             return True
-        if not self._is_thorough:
+        reminders = [each for each in undelivered if each in self.expected.not_due]
+        if not (self._is_thorough or reminders):
             # A timer may have made a message ready since the last receive. Only another one would tell.
             return False
         if QueueConfig.from_map(self.config).ordering != BY_KEY:
             return True
-        # A message holds up only its own key, unless those behind it fill the window that is scanned.
+        # A message holds up only its own key. Those of the reminders are known.
         keys = {each.key or None for each in undelivered}
-        return len(keys) > blocking and counts.depth < WINDOW
+        keys -= {each.key or None for each in reminders}
+        return len(keys) > blocking - len(reminders)
 
     def _check_limits(self, received: Sequence[Record]) -> None:
         config = QueueConfig.from_map(self.config)

@@ -30,6 +30,7 @@ APPENDS: Final = "appends"
 PIPELINE: Final = "pipeline"
 LIMITS: Final = "limits"
 REMOVAL: Final = "removal"
+DEEP: Final = "deep"
 
 SPLITTING: Final = "split batches"
 SUPERSEDING: Final = "superseded messages"
@@ -55,6 +56,7 @@ WORKLOADS: Final = (
     PIPELINE,
     LIMITS,
     REMOVAL,
+    DEEP,
     *EFFECTS,
     *WITH_FILTERS,
 )

@@ -180,6 +180,8 @@ class CommittedHistory:
             settled=fates.settled,
             dead=fates.dead,
             not_due=fates.not_due,
+            urgent=fates.urgent,
+            less_urgent=fates.less_urgent,
             arrivals=arrivals,
             removed=fates.removed,
             removed_from_end=fates.removed_from_end,
@@ -218,6 +220,8 @@ class _Fates:
         self.settled: set[Record] = set()
         self.dead: set[Record] = set()
         self.not_due: set[Record] = set()
+        self.urgent: set[Record] = set()
+        self.less_urgent: set[Record] = set()
         self.removed: set[Record] = set()
         self.removed_from_end: dict[Record, int] = {}
         self._unwanted: set[Record] = set()
@@ -269,3 +273,16 @@ class _Fates:
         may_be_gone = offset < model.trimmed or model.may_end_unsettled(subscription, offset)
         if not (is_transient or may_be_settled or may_be_gone):
             self.owed.add(record)
+        if model.config.priorities > 1:
+            self._add_by_priority(record, model, was_delivered=message is not None)
+
+    def _add_by_priority(
+        self, record: Record, model: PartitionModel, *, was_delivered: bool
+    ) -> None:
+        offset = record.offset
+        if model.priorities[offset] < model.config.priorities - 1:
+            self.less_urgent.add(record)
+            return
+        is_ready = record in self.owed and not was_delivered and offset not in model.dues
+        if is_ready and model.keys.count(model.keys[offset]) == 1:
+            self.urgent.add(record)

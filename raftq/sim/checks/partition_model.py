@@ -94,6 +94,20 @@ class Subscription:
         """The dead letters that have returned for another subscription. Clients pass over them."""
         self.most_unsettled = 0
         """The peak of `unsettled` while the partition has had filters."""
+        self.inherited_end = 0
+        """The next offset at its creation. It lacks the earlier messages that the others had finished."""
+        self.may_be_deleted = bool(expires)
+        """Whether it may be gone, or be in the process of being emptied, without the model's knowledge."""
+        self._settled_end = start
+
+    def first_unsettled(self) -> int:
+        """Return the lowest offset that is wanted, and that no consumer has settled."""
+        while True:
+            message = self.messages.get(self._settled_end)
+            is_settled = message is not None and message.ended == "settled"
+            if not is_settled and self._settled_end not in self.unwanted:
+                return self._settled_end
+            self._settled_end += 1
 
     def unsettled(self, next_offset: int) -> int:
         """The number of wanted messages that no consumer has settled."""
@@ -124,6 +138,7 @@ class PartitionModel:
         """The offset of each lease that may be live."""
         self.purges: set[int] = set()
         """The request of each purge that has started."""
+        self.was_purged = False
         self.was_swept = False
         """Whether a purge or a redrive has begun, which may remove dead letters."""
         self.trimmed = 0
@@ -134,6 +149,7 @@ class PartitionModel:
         """Whether it has ever had options with which a message may leave unsettled."""
         self.next_offset = 0
         self.keys: list[int] = []
+        self.priorities: list[int] = []
         self.dues: dict[int, int] = {}
         self.expiries: dict[int, int] = {}
         self.undeliverable: dict[int, str] = {}
@@ -194,6 +210,13 @@ class PartitionModel:
         if self._moved_behind <= self.ticked < (NEVER if deadline is None else deadline):
             self._fired, self._moved_behind = self.ticked, 0
 
+    def has_fired(self, timer: int) -> bool:
+        """Whether a tick must have handled a timer for this log time."""
+        return timer <= self._fired
+
+    def has_certainly_expired(self, offset: int) -> bool:
+        return self.has_fired(self.expiries.get(offset, NEVER))
+
     def is_scheduled(self, offset: int) -> bool:
         """Whether no tick can have woken or expired the message."""
         return self._waits_at(offset, self.ticked)
@@ -249,7 +272,7 @@ class PartitionModel:
             and offset >= self.delay_changed_at
             and offset not in self.maybe_cancelled
             and not self.may_have_expired(offset)
-            and not self.purges
+            and not self.was_purged
         )
 
     def _waits_at(self, offset: int, tick: int) -> bool:
@@ -274,6 +297,7 @@ class PartitionModel:
             raise ViolationError(f"{name} was created without its filter")
         order = KeyOrder(self.is_live) if self.config.ordering == BY_KEY else None
         self.subscriptions[name] = Subscription(start, order, now=now, expires=expires)
+        self.subscriptions[name].inherited_end = self.next_offset
         if filter_text:
             self.subscriptions[name].filter = json.loads(filter_text)
 
@@ -298,6 +322,8 @@ class PartitionModel:
         base = self.next_offset
         self.next_offset = base + batch.count
         self.keys += column(body, batch, "key_hash") or [0] * batch.count
+        priorities = column(body, batch, "priority") or [batch.priority] * batch.count
+        self.priorities += [min(each, self.config.priorities - 1) for each in priorities]
         duplicates = list(self._duplicates(batch, body, base, now))
         for position, _ in duplicates:
             self.undeliverable[base + position] = "a duplicate"

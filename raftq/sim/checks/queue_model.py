@@ -22,6 +22,7 @@ Rules
 10. A message's reported status agrees with its state in the model (`statuses.py`).
 11. A removed message is not delivered again, unless it is redriven. `key_logs.py` checks the removal itself.
 12. A filtered subscription gets and counts only the messages that match (`filtered.py`).
+13. Free messages are delivered at any depth, and the most urgent ones first (`delivery_progress.py`).
 """
 
 from collections.abc import Callable, Container, Iterator, Sequence
@@ -29,7 +30,7 @@ from typing import Any, NamedTuple
 
 from raftq.batch import IMPORTED, PUBLISH, Buffer, read_header, read_stamp
 from raftq.endings import ACKED_LATE
-from raftq.errors import RaftqError
+from raftq.errors import Busy, RaftqError
 from raftq.ids import Partition, QueueId
 from raftq.machine import NO_LEAD, Meta
 from raftq.queue import commands
@@ -47,6 +48,7 @@ from raftq.queue.consuming.leases import OK
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivery, DropWaits, Published, Range, Settled, SweepStep
 from raftq.queue.state.transit import FENCED, OPEN, VERIFIED
+from raftq.sim.checks.delivery_progress import DeliveryProgress
 from raftq.sim.checks.filtered import check_filtered
 from raftq.sim.checks.homes import Homes
 from raftq.sim.checks.lateness import Lateness
@@ -64,6 +66,8 @@ from raftq.sim.checks.replication import ViolationError
 DeliveredOffset = tuple[int, int]
 """Delivery and offset."""
 
+_CONSUMING = (commands.Deliver, commands.Ack, commands.Nack, leases.TakeLeases)
+
 
 class _Affected(NamedTuple):
     """The offsets that one item of an ack, nack, extend or start validly affected."""
@@ -75,9 +79,11 @@ class _Affected(NamedTuple):
 
 
 class QueueModel:
-    """The model of one group's queue partitions."""
+    """The model of one group's queue partitions. `is_level_held` says whether its cluster awaits an upgrade."""
 
-    def __init__(self, homes: Homes | None = None) -> None:
+    def __init__(
+        self, homes: Homes | None = None, *, is_level_held: Callable[[], bool] = lambda: True
+    ) -> None:
         self.partitions: dict[PartitionKey, PartitionModel] = {}
         """Those in service."""
         self.now = 0
@@ -92,6 +98,9 @@ class QueueModel:
         self._lead = NO_LEAD
         self._level = 1
         self._lateness = Lateness()
+        self._progress = DeliveryProgress(self.partitions, is_level_held)
+        self._joining: list[commands.Subscribe] = []
+        """The commands of the current entry that may have begun a subscription in steps."""
         self._moved: dict[PartitionKey, bool] = {}
         """Partitions whose cursors the current entry may have moved."""
         self._filtered_from: dict[PartitionKey, int] = {}
@@ -128,12 +137,17 @@ class QueueModel:
     def command(self, meta: Meta, header: bytes, body: Buffer, reply: object) -> None:
         """Check the next applied command and its reply. Raises: ViolationError."""
         if isinstance(reply, RaftqError):
+            if isinstance(reply, Busy) and header[0] != PUBLISH:
+                self._note_unfinished(decode(header))
             return
         if header[0] == PUBLISH:
+            self._progress.note_new_work()
             if not read_stamp(header).flags & IMPORTED:
                 self._publish(meta, header, body, reply)
             return
         command = decode(header)
+        if not isinstance(command, _CONSUMING):
+            self._progress.note_new_work()
         handler = self._handlers.get(type(command))
         if handler is None:
             return
@@ -144,6 +158,23 @@ class QueueModel:
                 return
             executed[by.session, by.number] = True
         handler(meta, command, reply)
+
+    def _note_unfinished(self, command: object) -> None:
+        """Record a change of a subscription that goes on in steps, even if nobody repeats the command."""
+        if isinstance(command, commands.Subscribe):
+            self._joining.append(command)
+        elif isinstance(command, commands.Unsubscribe):
+            partition = self.partitions.get((command.queue, command.partition))
+            if partition is not None and command.subscription in partition.subscriptions:
+                partition.subscriptions[command.subscription].may_be_deleted = True
+
+    def _adopt_joining(self, machine: QueueMachine, meta: Meta) -> None:
+        """Add the subscriptions that have begun in steps. No reply has named their starts yet."""
+        for command in self._joining:
+            state = machine.partition_state(command.queue, command.partition)
+            if state is not None and command.subscription in state.subscriptions:
+                self._subscribe(meta, command, state.subscriptions[command.subscription])
+        self._joining.clear()
 
     # --- Configuration and publishing ---------------------------------------------------------
 
@@ -164,8 +195,13 @@ class QueueModel:
 
     def _drop(self, _: Meta, command: commands.Drop, reply: object) -> None:
         where = (command.queue, command.partition)
-        if not isinstance(reply, DropWaits) and self.partitions.pop(where, None) is not None:
-            del self._homes.partitions[where], self._homes.limits[where]
+        if where not in self.partitions:
+            return
+        if isinstance(reply, DropWaits):
+            for subscription in self.partitions[where].subscriptions.values():
+                subscription.may_be_deleted = True
+        else:
+            del self.partitions[where], self._homes.partitions[where], self._homes.limits[where]
             self._moved.pop(where, None)
 
     def _publish(self, meta: Meta, stamp_header: bytes, body: Buffer, reply: object) -> None:
@@ -212,6 +248,9 @@ class QueueModel:
                 known = partition.deliveries.get(delivery.delivery)
                 if known is None:
                     self._record_delivery(meta.log_time, taker, delivery)
+                    where = (delivery.queue, delivery.partition)
+                    offsets = list(partition.deliveries[delivery.delivery].offsets)
+                    self._progress.note_delivery(where, taker.subscription, offsets, meta.log_time)
                 elif known.session != taker.session:
                     raise ViolationError(
                         f"delivery {delivery.delivery} of session {known.session} was given to "
@@ -220,10 +259,20 @@ class QueueModel:
             for delivery in result.deliveries:
                 limits = self._homes.limits[delivery.queue, delivery.partition]
                 limits.received(delivery.subscription, meta.log_time)
+            if not result.deliveries and result.error is None:
+                self._note_empty_receive(taker, meta.log_time)
+
+    def _note_empty_receive(self, taker: commands.Taker, now: int) -> None:
+        if taker.session in self._homes.clients:
+            return  # A guest takes only from the partition that it came with.
+        for queue, number in self.partitions_of(taker.queue):
+            if not taker.partitions or number in taker.partitions:
+                self._progress.note_empty_receive((queue, number), taker.subscription, now)
 
     def _lease(self, meta: Meta, command: leases.TakeLeases, reply: Any) -> None:
         queue, name = command.queue, command.subscription
         taker = commands.Taker(commands.NO_SESSION, 0, 0, 0, queue, name, command.max_messages)
+        taken: dict[PartitionKey, list[int]] = {}
         for index, number, offset, count, deadline, _ in reply.leases:
             partition = self.partitions[queue, index]
             partition.leases[number] = offset
@@ -234,6 +283,9 @@ class QueueModel:
                 number, queue, index, name, deadline, (Range(offset, offset + 1, count),)
             )
             self._record_delivery(meta.log_time, taker, one, reply.leases[0].delivery)
+            taken.setdefault((queue, index), []).append(offset)
+        for where, offsets in taken.items():
+            self._progress.note_delivery(where, name, offsets, meta.log_time)
         for lease in reply.leases:
             self._homes.limits[queue, lease.partition].received(name, meta.log_time)
         for lease in () if command.visibility_us else reply.leases:
@@ -492,7 +544,8 @@ class QueueModel:
 
     def _purge(self, _: Meta, command: commands.Purge | sweep.Sweep, _reply: object) -> None:
         partition = self.partitions[command.queue, command.partition]
-        config, partition.was_swept = partition.config, True
+        config = partition.config
+        partition.was_swept = partition.was_purged = True
         if config.is_sqs and config.ordering == BY_KEY and len(partition.subscriptions) == 1:
             partition.forget_dedup_ids()
 
@@ -597,6 +650,7 @@ class QueueModel:
                     )
             self.partitions[where].cursors = cursors
         self._moved.clear()
+        self._adopt_joining(machine, meta)
         deadline = machine.next_deadline()
         for where, partition in self.partitions.items():
             if (state := machine.partition_state(*where)) is not None:
@@ -612,6 +666,7 @@ class QueueModel:
                 self._shifts[key] = transit.shift
         self._homes.statuses.after_entry(machine, self.partitions)
         self._lateness.after_entry(machine, meta, ticked=self._ticked, applied_at=applied_at)
+        self._progress.after_entry(machine, meta, applied_at)
 
     def _check_limits(self, where: PartitionKey, stats: PartitionStats | None, now: int) -> None:
         assert stats is not None, "it was configured"

@@ -165,7 +165,7 @@ class SimCluster:
         self.setup = setup
         self.loop = loop
         self.fabric = Fabric(loop, seed=seed)
-        self.monitor = Monitor(loop)
+        self.monitor = Monitor(loop, is_level_held=self.is_level_held)
         self.nodes: Sequence[str] = tuple(f"{prefix}{number + 1}" for number in range(nodes))
         self.clients: Sequence[str] = tuple(f"c{number + 1}" for number in range(clients))
         self.corrupter = Corrupter()
@@ -365,6 +365,11 @@ class SimCluster:
             process.call(self.servers[name].host.levels.advance)
         if len(self.servers) < len(self.nodes) - len(self.removed) or not self.is_upgraded:
             self.loop.call_after(START_PAUSE_MICROS, self._spread_level)
+
+    def is_level_held(self) -> bool:
+        """Whether some node may not know yet that the cluster has the newest feature level."""
+        agreed = (node.host.identity.level for node in self.servers.values())
+        return bool(self.held_back) or min(agreed, default=0) < FEATURE_LEVEL
 
     @property
     def is_upgraded(self) -> bool:

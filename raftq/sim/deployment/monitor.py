@@ -44,9 +44,9 @@ DIGEST_EVERY = 64
 
 
 class Monitor:
-    """The `GroupHooks` of all groups of one simulated cluster."""
+    """The `GroupHooks` of all groups of one simulated cluster. `is_level_held` is for `QueueModel`."""
 
-    def __init__(self, loop: SimLoop) -> None:
+    def __init__(self, loop: SimLoop, *, is_level_held: Callable[[], bool] = lambda: True) -> None:
         self.elections = ElectionSafety()
         self.agreement = LogAgreement()
         self.completeness = LeaderCompleteness()
@@ -75,6 +75,7 @@ class Monitor:
         self.handed_over: dict[tuple[GroupId, Term], bool] = {}
         """The terms whose leaders told a successor to campaign."""
         self._loop = loop
+        self._is_level_held = is_level_held
         self._recorder = _ViolationRecorder(self)
         self._led: dict[tuple[str, GroupId], Term] = {}
         self._replicas: dict[GroupId, dict[ReplicaId, Group]] = {}
@@ -149,7 +150,8 @@ class Monitor:
         machine = group.machine
         assert isinstance(machine, QueueMachine)
         if (model := self.models.get(group.group)) is None:
-            model = self.models[group.group] = QueueModel(self.homes)
+            model = QueueModel(self.homes, is_level_held=self._is_level_held)
+            self.models[group.group] = model
         if entry.kind == COMMANDS:
             meta = Meta(entry.index, entry.term, entry.log_time, 0)
             model.now = self._loop.now

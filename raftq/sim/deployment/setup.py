@@ -36,7 +36,7 @@ OPEN: Final = Setup()
 def draw_setup(seed: int, needs: levels.Rule = levels.BASE) -> Setup:
     """Any four successive seeds have every combination. `needs` applies from the start.
 
-    Otherwise an old cluster starts below `levels.REMOVAL`, because only a run with filters uses a later level.
+    Otherwise an old cluster starts below `levels.REMOVAL`, because only some workloads use a later level.
     """
     has_users, is_old = seed % 2 == 0, seed % 4 >= 2
     lowest = max(needs.level, (levels.USERS if has_users else levels.BASE).level)

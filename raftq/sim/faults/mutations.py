@@ -45,9 +45,12 @@ from raftq.partition_copy import PartitionCopy
 from raftq.pauses import OwnPauses, Pauses
 from raftq.queue.administration import retention, tick
 from raftq.queue.commands.move import UNFENCE, Move, encode_move
+from raftq.queue.machine import QueueMachine
 from raftq.queue.moving import loading
+from raftq.queue.ordering import per_key
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.key_backlog import KeyBacklog
+from raftq.queue.ordering.per_key import PerKeyQueue
 from raftq.queue.ordering.ready_queue import FifoQueue
 from raftq.queue.ordering.traits import Traits
 from raftq.queue.producing.admit import QueueAdmission
@@ -125,6 +128,19 @@ def _wrapped(original: Any, wrapper: Function) -> Any:
 
 def _returns(value: object) -> Function:
     return lambda *_args, **_kwargs: value
+
+
+def _scan_within_window(original: Function, queue: PerKeyQueue) -> bool:
+    return queue.in_fifos < per_key.WINDOW and original(queue)
+
+
+def _scan_only_if_idle(original: Function, queue: PerKeyQueue) -> bool:
+    return not queue._deliverable_scanned() and original(queue)
+
+
+def _ignore_change_of_priority(original: Function, *args: Any) -> Any:
+    with _installed([Wrap(PerKeyQueue, "_scans_all", _returns(False))]):
+        return original(*args)
 
 
 def _send_before_sync(original: Function, replica: Replica, *args: Any, **kwargs: Any) -> None:
@@ -635,6 +651,20 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "grant_covers_others": [
         Wrap(Pattern, "includes", lambda test, it, queue, _: test(it, queue, it.subscriptions))
     ],
+    # Order by key looks no further than a window of waiting messages.
+    "window_stalls_keys": [
+        Wrap(PerKeyQueue, "is_window_full", lambda _, it: it.in_fifos >= per_key.WINDOW),
+        Wrap(PerKeyQueue, "needs_scan", _scan_within_window),
+    ],
+    # Order by key looks at new messages only when no earlier one is deliverable.
+    "urgent_not_scanned": [
+        Wrap(PerKeyQueue, "_look_ahead", _scan_only_if_idle),
+        Wrap(PerKeyQueue, "needs_scan", _scan_only_if_idle),
+    ],
+    # The ordinary messages that directly follow an urgent one of their key are delivered with it.
+    "priority_covers_run": [Wrap(PerKeyQueue, "_deliverable_part", _ignore_change_of_priority)],
+    # No leader raises the feature level for a queue that needs it.
+    "level_not_raised": [Wrap(QueueMachine, "needed_rule", _returns(None))],
     # Log truncation also drops messages that are still needed.
     "truncation_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }

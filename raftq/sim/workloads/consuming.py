@@ -157,7 +157,10 @@ class TemporarySubscriber(ReceivingWorker):
         subscribing = self.client.subscribe(
             plan.name, name, start=self.choose.choice(starts), expires_after=EXPIRES_SECONDS
         )
-        if not await self.call_ok("subscribe", subscribing, plan.refusals):
+        refusals = plan.refusals
+        if self.workload.cluster.is_level_held():
+            refusals += (InvalidArgument,)  # Older levels refuse a scattered backlog.
+        if not await self.call_ok("subscribe", subscribing, refusals):
             return
         receiving = self.client.receive(plan.name, subscription=name, max_messages=20, wait=0.5)
         try:

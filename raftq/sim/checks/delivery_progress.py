@@ -1,0 +1,180 @@
+"""Checks that one group delivers its free messages (`free_messages.py`), and the most urgent ones first.
+
+It knows no window, step or other bound of the state machine.
+
+Rules
+
+1. A subscription with a free message reports that it has one, so that the leader serves its receives.
+2. A receive from such a subscription gets a message.
+3. While a free message waits, at most every tenth message that is delivered has a lower priority.
+4. A group may break these rules while it works off timers, as when it indexes a bulk send, or until it has
+   activated `FULL_KEY_SCANS`. But it may not neglect the same message for `GRACE_MICROS` of working time.
+5. While the cluster is held below that level, order by key is exempt.
+
+`delivery_limits.py` checks progress under pauses and limits. Timestamp order and SQS semantics are not checked.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from raftq import levels
+from raftq.limits import SECOND
+from raftq.machine import Meta
+from raftq.queue.config import BY_KEY, BY_TIME, QueueConfig
+from raftq.queue.machine import QueueMachine
+from raftq.sim.checks.free_messages import free_offsets
+from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
+from raftq.sim.checks.replication import ViolationError
+
+GRACE_MICROS: Final = 4 * SECOND
+_GAP_MICROS_MAX: Final = SECOND // 10
+"""Only this much of the time between two entries is working time, because a fault may have stopped the group."""
+_SURVEY_MICROS: Final = SECOND // 5
+"""Rule 1 visits every waiting message, which costs too much to do after each entry."""
+_HIGHER_PER_LOWER: Final = 9
+
+
+class _Source(NamedTuple):
+    """One subscription of one partition."""
+
+    where: PartitionKey
+    subscription: str
+
+
+class _Neglected(NamedTuple):
+    """A free message that should have been delivered."""
+
+    source: _Source
+    offset: int
+    delivery_count: int
+
+
+class DeliveryProgress:
+    """Follows the `partitions` that a group has in service. `is_level_held` says whether rule 5 applies."""
+
+    def __init__(
+        self, partitions: Mapping[PartitionKey, PartitionModel], is_level_held: Callable[[], bool]
+    ) -> None:
+        self._partitions = partitions
+        self._is_level_held = is_level_held
+        self._working_micros = 0
+        self._next_survey = 0
+        self._applied_at = 0
+        self._term = 0
+        self._was_behind = False
+        """Whether timers were due after the previous entry."""
+        self._has_new_work = False
+        self._problems: dict[_Neglected, str] = {}
+        """What the current entry has done wrong, unless rule 4 or 5 excuses it."""
+        self._neglected_since: dict[_Neglected, int] = {}
+        """The working time at which rule 4 first excused each."""
+        self._higher_owed: dict[_Source, int] = {}
+        """The messages that must be delivered before the next one of a lower priority."""
+
+    def note_new_work(self) -> None:
+        """Record that the current entry may begin work that is done in steps, and may also end it."""
+        self._has_new_work = True
+
+    def note_empty_receive(self, where: PartitionKey, name: str, now: int) -> None:
+        """Apply rule 2 to a partition from which a receive has got nothing."""
+        self._expect_nothing_free(_Source(where, name), now, "a receive got nothing")
+
+    def note_delivery(
+        self, where: PartitionKey, name: str, offsets: Sequence[int], now: int
+    ) -> None:
+        """Apply rule 3 to what one receive has taken from a partition, once the model has recorded that."""
+        partition = self._partitions[where]
+        if partition.config.priorities < 2:
+            return
+        source = _Source(where, name)
+        priorities = partition.priorities
+        urgent = max(self._free(source, now), key=priorities.__getitem__, default=None)
+        waiting_priority = 0 if urgent is None else priorities[urgent]
+        lower = [offset for offset in offsets if priorities[offset] < waiting_priority]
+        owed = self._higher_owed.pop(source, 0)
+        owed += _HIGHER_PER_LOWER * len(lower) - (len(offsets) - len(lower))
+        if urgent is not None and owed > _HIGHER_PER_LOWER:
+            self._note_problem(source, urgent, f"lower priorities went first: {lower}")
+        else:
+            self._higher_owed[source] = max(owed, 0)
+
+    def after_entry(self, machine: QueueMachine, meta: Meta, applied_at: int) -> None:
+        """Judge the entry, which was applied at true time `applied_at`. Raises: ViolationError."""
+        self._working_micros += min(applied_at - self._applied_at, _GAP_MICROS_MAX)
+        self._applied_at = applied_at
+        if meta.term != self._term:
+            self._term = meta.term
+            self._neglected_since.clear()
+
+        next_timer = machine.next_deadline()
+        # The next step of a sweep is due a microsecond after the last.
+        is_behind = next_timer is not None and next_timer <= meta.log_time + 1
+        was_busy = is_behind or self._was_behind or self._has_new_work
+        self._was_behind = is_behind
+        self._has_new_work = False
+        self._judge(machine, is_busy=was_busy)
+        if was_busy:
+            self._higher_owed.clear()
+        if self._working_micros >= self._next_survey:
+            self._next_survey = self._working_micros + _SURVEY_MICROS
+            self._survey(machine, meta.log_time)
+            self._judge(machine, is_busy=is_behind)
+
+    def _survey(self, machine: QueueMachine, now: int) -> None:
+        """Apply rule 1 to every subscription."""
+        for where, partition in self._partitions.items():
+            queue, number = where
+            for name in partition.subscriptions:
+                if number not in machine.ready_in(queue, name):
+                    self._expect_nothing_free(_Source(where, name), now, "nothing is deliverable")
+
+    def _expect_nothing_free(self, source: _Source, now: int, problem: str) -> None:
+        if _is_limited(self._partitions[source.where].config):
+            return
+        free = self._free(source, now)
+        if free:
+            self._note_problem(source, free[0], problem)
+
+    def _free(self, source: _Source, now: int) -> list[int]:
+        partition = self._partitions[source.where]
+        subscription = partition.subscriptions.get(source.subscription)
+        if subscription is None or subscription.may_be_deleted:
+            return []
+        if partition.config.is_sqs or partition.config.ordering == BY_TIME:
+            return []
+        return free_offsets(partition, subscription, now)
+
+    def _note_problem(self, source: _Source, offset: int, problem: str) -> None:
+        subscription = self._partitions[source.where].subscriptions[source.subscription]
+        message = subscription.messages.get(offset)
+        self._problems[_Neglected(source, offset, message.count if message else 0)] = problem
+
+    def _judge(self, machine: QueueMachine, *, is_busy: bool) -> None:
+        """Raise the first problem that rules 4 and 5 do not excuse, and forget the others."""
+        for neglected, problem in self._problems.items():
+            where, name = neglected.source
+            if where not in self._partitions:
+                continue
+            is_ordered = self._partitions[where].config.ordering == BY_KEY
+            lacks_level = is_ordered and not levels.FULL_KEY_SCANS.at(machine.level)
+            if lacks_level and self._is_level_held():
+                continue
+            since = self._neglected_since.setdefault(neglected, self._working_micros)
+            if (is_busy or lacks_level) and self._working_micros < since + GRACE_MICROS:
+                continue
+            raise ViolationError(
+                f"{where}: offset {neglected.offset} of {name} is free at feature level "
+                f"{machine.level}, but {problem}"
+            )
+        self._problems.clear()
+
+
+def _is_limited(config: QueueConfig) -> bool:
+    """Whether a pause or a delivery limit may hold back a free message."""
+    return bool(
+        config.paused
+        or config.max_in_flight
+        or config.max_in_flight_per_key
+        or config.delivery_rate
+        or config.delivery_rate_per_key
+    )
