@@ -117,7 +117,12 @@ async def send(client: raftq.AsyncClient, queue: str, row: Row) -> str | None:
     try:
         async with asyncio.timeout(SEND_SECONDS):
             await client.send(
-                queue, row.body, key=key, headers={"event": row.event}, dedup_id=row.event
+                queue,
+                row.body,
+                key=key,
+                headers={"event": row.event},
+                dedup_id=row.event,
+                acks="quorum",  # The row is deleted next, so a weaker mode could lose it.
             )
     except (raftq.RaftqError, TimeoutError) as error:
         log.warning("cannot send outbox row %d: %r", row.id, error)

@@ -63,17 +63,19 @@ class BackendQueues:
         """Return once the cluster has stored the task.
 
         A repeatable send always has a dedup id, so that sending the task again does not repeat it.
+        It waits for a quorum whatever the queue's `acks`, because the outbox then deletes its row.
 
         Raises: RaftqError.
         """
         dedup_id = call.dedup_id or (call.id if is_repeatable else None)
+        acks = "quorum" if is_repeatable else None
 
         def send_once() -> Receipt:
             if is_repeatable:
                 self.check_deduplicates(queue_name)
             may_get_own_key = key is None and self.needs_own_keys(queue_name)
             outgoing = Outgoing(
-                queue_name, call, body, key, may_get_own_key, dedup_id, headers=headers
+                queue_name, call, body, key, may_get_own_key, dedup_id, acks=acks, headers=headers
             )
             return self.thread.run(self.queues.send_once(outgoing))
 

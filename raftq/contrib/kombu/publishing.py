@@ -51,11 +51,21 @@ class Publisher:
             return await self._send(key, body, message)
         return await self.send_to(await self.route(exchange, key), body, message)
 
-    async def send_to(self, queues: Iterable[str], body: bytes, message: Mapping[str, Any]) -> bool:
+    async def send_to(
+        self,
+        queues: Iterable[str],
+        body: bytes,
+        message: Mapping[str, Any],
+        *,
+        acks: str | None = None,
+    ) -> bool:
         """As `publish`, for an encoded message and its queues. One failure stops no other send."""
-        return any(await finish_all(self._send(queue, body, message) for queue in queues))
+        sends = (self._send(queue, body, message, acks=acks) for queue in queues)
+        return any(await finish_all(sends))
 
-    async def _send(self, queue: str, body: bytes, message: Mapping[str, Any]) -> bool:
+    async def _send(
+        self, queue: str, body: bytes, message: Mapping[str, Any], *, acks: str | None = None
+    ) -> bool:
         while True:
             try:
                 settings = await self._queues.settings(queue)
@@ -66,6 +76,8 @@ class Publisher:
                     options = mapping.send_options(
                         message, replace(settings, ttl=None), time.time()
                     )
+                if acks is not None:
+                    options["acks"] = acks
                 is_bounded = settings.is_bounded and not is_delayed
                 if is_bounded and settings.overflow != "drop-head":
                     await self._lengths.refuse_if_full(queue, settings, body)

@@ -103,7 +103,8 @@ class KombuRelay:
             )
             queues = await self._publisher.route(exchange, key) - dead_letters.cycle(message)
             body = mapping.encode(message, exchange, key)
-            if await self._publisher.send_to(queues, body, message):
+            # The letter is removed next, so a queue's weaker mode could lose it.
+            if await self._publisher.send_to(queues, body, message, acks="quorum"):
                 return None
         except RaftqError as error:
             if error.retriable and not isinstance(error, QueueFull):
