@@ -186,6 +186,9 @@ class FailureSender:
 
     async def _send_once(self, outgoing: Outgoing, message: BaseMessage) -> Sent:
         source = await self._queues.summary(self._queues.settings.queue_name(message.queue))
+        if source.config.get("encrypted"):
+            # The client sends to whichever queue has the name now, and that may not be encrypted.
+            self._queues.forget(outgoing.queue_name)
         target = await self._queues.summary(outgoing.queue_name)
         if problem := _exposure(source, target):
             raise InvalidArgument(problem)
