@@ -37,6 +37,9 @@ def pytest_addoption(parser):
     parser.addoption(
         "--seed-offset", type=int, default=0, metavar="N", help="add N to every seed of the tests"
     )
+    parser.addoption(
+        "--scenarios", action="store_true", help="run one case of each test that is wholly soak"
+    )
     parser.addoption("--sample", type=int, metavar="N", help="run only N of the selected tests")
     parser.addoption("--sample-seed", default="", metavar="TEXT", help="draw another sample")
     parser.addoption(
@@ -89,6 +92,7 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.together("s3"))
     times = timings.load()
     left_out = outside_quick(config, items) | outside_half(config, items)
+    left_out |= outside_scenarios(config, items)
     workers = getattr(config, "workerinput", {}).get("workercount", 1)
     assign_workers([item for item in items if item not in left_out], times, workers)
     # JVM tests are the longest. Started last, they would leave the other workers idle.
@@ -123,6 +127,21 @@ def outside_half(config, items):
         for item in items
         if item.path.parent.name != "env" and zlib.crc32(item.name.encode()) % 2 != half
     }
+
+
+def outside_scenarios(config, items):
+    """Keep the first case of each function that CI never runs. Other soak tests only add seeds or cases."""
+    if not config.getoption("scenarios"):
+        return set()
+    cases = defaultdict(list)
+    for item in items:
+        cases[item.nodeid.partition("[")[0]].append(item)
+    scenarios = {
+        tests[0]
+        for tests in cases.values()
+        if all(test.get_closest_marker("soak") for test in tests)
+    }
+    return set(items) - scenarios
 
 
 def outside_sample(config, items):

@@ -77,6 +77,7 @@ def test_every_line_of_the_list_selects_a_test():
     ("options", "passed"),
     [
         ("--quick", "cheap new[1] listed"),
+        ("-m soak --scenarios", "matrix[b-1]"),
         ("--default -n 1", "cheap cluster new[1] listed"),
         ("--quick tests/test_a.py tests/test_c.py", "cheap costly served new[1] unlisted"),
         ("--all", "cheap costly served cluster new[1] listed unlisted"),
