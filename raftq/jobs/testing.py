@@ -4,7 +4,7 @@ import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
@@ -14,7 +14,7 @@ from raftq.client.message import Nack
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
-from raftq.errors import InvalidArgument, Timeout
+from raftq.errors import InvalidArgument, InvalidCall, Timeout
 from raftq.ids import Offset
 from raftq.jobs.absorbing import (
     JOBS_COMPARED_MAX,
@@ -338,7 +338,8 @@ class RecordingBackend:
         call = decode(outgoing.body)
         task = self._tasks.sender_of(outgoing.queue_name, call.task)
         if not task.is_remote:
-            call = self._tasks.read(call)
+            with suppress(InvalidCall):  # An `on_failure` may get a value that has become invalid.
+                call = self._tasks.read(call)
         assert call.id is not None
         options = self._tasks.new_queue(self._settings, outgoing.queue_name)
         job_id = JobId(self._settings.queue(outgoing.queue_name), 0, len(self._jobs), call.id)

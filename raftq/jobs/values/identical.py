@@ -13,7 +13,7 @@ from uuid import UUID
 
 from raftq.jobs.values.kinds import JSON_SCALARS, field_names, is_model, is_path_or_url, is_record
 
-_TOLD_BY_EQUALITY: Final = JSON_SCALARS | {UUID, Decimal, date, timedelta, bytes, set, frozenset}
+_TOLD_BY_EQUALITY: Final = JSON_SCALARS | {Decimal, date, timedelta, bytes, set, frozenset}
 _ZONE: Final = attrgetter("tzinfo", "fold")
 _MODEL_STATE: Final = ("__pydantic_extra__", "__pydantic_private__")
 
@@ -38,6 +38,8 @@ def are_identical(sent: list[Any], received: list[Any]) -> bool:
 
 
 def _are_identical_instances(cls: type, sent: list[Any], received: list[Any]) -> bool:
+    if cls is UUID:  # Its own `==` is slow.
+        return [each.int for each in sent] == [each.int for each in received]
     if cls is datetime or cls is time:
         return sent == received and list(map(_ZONE, sent)) == list(map(_ZONE, received))
     if issubclass(cls, Enum) or is_path_or_url(cls):

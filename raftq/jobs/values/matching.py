@@ -15,6 +15,7 @@ from raftq.jobs.values.shapes import (
     ARRAYS,
     ENUMS,
     LEAF_CLASSES,
+    MODEL_BYTES,
     OBJECTS,
     UNREAD,
     UNTYPED,
@@ -132,7 +133,7 @@ def _is_leaf(data: Any, name: str) -> bool:
         return type(data).__name__ == name or (type(data) is int and name == "float")
     cls = LEAF_CLASSES.get(name, object)
     if not issubclass(cls, WRITTEN_AS_TEXT):
-        return name == "PurePath" or (name == "URL" and ":" in data)
+        return name in {"PurePath", MODEL_BYTES} or (name == "URL" and ":" in data)
     try:
         value = parser_of(cls)(data)
     except (ValueError, KeyError):

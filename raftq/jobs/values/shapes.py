@@ -39,6 +39,8 @@ UNREAD: Final = "unread"
 """The leaf for a type that only the extended format converts, in a value of the basic format."""
 UNKNOWN: Final = "unknown"
 """The leaf for an annotation that cannot be evaluated."""
+MODEL_BYTES: Final = "bytes in a model"
+"""pydantic writes bytes as their text, and `writing` as base64."""
 
 LEAF_CLASSES: Final[dict[str, type]] = {
     cls.__name__: cls for cls in (bool, int, float, str, datetime, *WRITTEN_AS_TEXT, PurePath)
@@ -157,6 +159,8 @@ class LocalShape:
             return None if cls is Literal else UNTYPED
         if issubclass(cls, Enum):
             return None
+        if is_in_model and issubclass(cls, bytes):
+            return MODEL_BYTES
         if is_path_or_url(cls) or time_class_behind(cls):
             self._constraints.append(cls.__name__)
             if not is_in_model and not self._is_extended:

@@ -25,6 +25,7 @@ from raftq.jobs.values.refusals import Misfit
 from raftq.jobs.values.shapes import (
     ARRAYS,
     ENUMS,
+    MODEL_BYTES,
     OBJECTS,
     RECORDS,
     UNKNOWN,
@@ -131,7 +132,7 @@ class _Translation:
             return translated
         if len(meant) > 1 and any(self._sent.node(each).kind not in RECORDS for each in meant):
             raise self._ambiguous(sent)
-        if position.is_in_own_model and "bytes" in self._own.reachable(members[0]):
+        if position.is_in_own_model and MODEL_BYTES in self._own.reachable(members[0]):
             raise Misfit(f"its bytes could now pass for another member of {_label(self._own, own)}")
         return Chosen(translated, tuple(self._member_hints[own, member] for member in members))
 
@@ -218,11 +219,6 @@ class _Translation:
             return self._with_unset(self._object, data, sent_ref, own_ref, position)
         if isinstance(data, list) and _are_both(ARRAYS, sent, own):
             return self._array(data, sent, own, position)
-        if (
-            sent.kind == own.kind == "bytes"
-            and position.is_in_sent_model != position.is_in_own_model
-        ):
-            raise Misfit("it has moved into or out of a model, which writes bytes in another way")
         if sent.kind == own.kind and sent.kind != "Literal":
             return data if isinstance(sent_ref, str) else self._opaque(data, sent_ref, own_ref)
         return self._retyped(data, sent, own, position)

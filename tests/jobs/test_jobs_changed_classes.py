@@ -1,0 +1,447 @@
+"""After a deploy, a value arrives as it was meant, or is refused with the difference."""
+
+import random
+import re
+import subprocess
+import sys
+from dataclasses import field, make_dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import Enum, Flag, IntEnum, IntFlag, StrEnum
+from pathlib import Path
+from typing import Annotated, Any, Literal, NamedTuple
+from uuid import UUID
+
+import jobs_typed_app
+import jobs_world as world
+import msgspec
+import pydantic
+import pytest
+from jobs_versions import REMOTE, as_argument, as_result, body_of
+from jobs_world import working
+from support.waiting import until
+from typing_extensions import TypedDict
+
+from raftq.jobs import InvalidCall, JobFailed
+from raftq.jobs.values.shapes import shape_digest
+
+cluster, client, create, prefix = world.cluster, world.client, world.create, world.prefix
+
+ID = UUID(int=7)
+Old = Enum("Action", "DELETE REMIND")
+New = Enum("Action", "ARCHIVE DELETE REMIND")
+Color = Enum("Color", "RED GREEN BLUE")
+both_ways = pytest.mark.parametrize("carry", [as_argument, as_result])
+
+
+def record(name="Row", /, **fields):
+    return make_dataclass(name, fields.items())
+
+
+def model(name="Row", config=None, /, **fields):
+    return pydantic.create_model(
+        name, __config__=config, **{key: (each, ...) for key, each in fields.items()}
+    )
+
+
+def struct(name="Row", /, **fields):
+    return msgspec.defstruct(name, list(fields.items()), tag=True)
+
+
+def named(name="Row", /, **fields):
+    return NamedTuple(name, fields.items())
+
+
+def typed_dict(name="Row", /, **fields):
+    return TypedDict(name, fields)
+
+
+RECORDS = [record, model, struct, named, typed_dict]
+
+
+def placings(action):
+    """Annotations and values that hold `action.REMIND`."""
+    member = action.REMIND
+    simple = [
+        (action, member),
+        (action | None, member),
+        (UUID | action, member),
+        (list[action | None], [member, None, action.DELETE]),
+        (frozenset[action], frozenset([member])),
+        (tuple[int, action], (2, member)),
+        (dict[str, list[action]], {"2": [member]}),
+    ]
+    if issubclass(action, int | str):  # pydantic reads no other enum from these.
+        simple += [(dict[action, int], {member: 2, action.DELETE: 1})]
+    yield from simple
+    for annotation, value in simple:
+        for make in RECORDS:
+            cls = make(count=int, item=annotation)
+            yield cls, cls(count=2, item=value)
+    yield dict[action, int], {member: 2, action.DELETE: 1}
+    yield dict[tuple[action, int], int], {(member, 2): 2}
+    yield Literal[member, "none"], member
+    yield pydantic.RootModel[list[action]], pydantic.RootModel[list[action]]([member])
+    inner = record(item=action)
+    for config in {"strict": True}, {"use_enum_values": True}:
+        cls = model("Outer", config, item=action)
+        yield cls, cls(item=member)
+    cls = model("Outer", rows=list[inner])
+    yield cls, cls(rows=[inner(member)])
+
+
+@pytest.mark.parametrize("base", [Enum, IntEnum, StrEnum, Flag, IntFlag])
+def test_a_member_arrives_by_its_name(base):
+    versions = "DELETE REMIND", "ARCHIVE DELETE REMIND"
+    if base is StrEnum:
+        versions = {"DELETE": "a", "REMIND": "b"}, {"DELETE": "b", "REMIND": "c"}
+    sent, meant = (placings(base("Action", members)) for members in versions)
+    for (old, value), (new, expected) in zip(sent, meant, strict=True):
+        assert repr(as_argument(value, old, new)) == repr(expected)
+        assert repr(as_argument(value, REMOTE, new)) == repr(expected)
+        assert repr(as_result(value, old, new)) == repr(expected)
+
+
+@both_ways
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ({"A": "a"}, {"B": "a"}, "B"),
+        ({"A": 1}, {"C": 1, "B": 2, "A": 2}, "B"),
+        ({"A": 1, "B": 1}, {"C": 1, "B": 2}, "B"),
+        ({"A": 1}, {"A": "a"}, "A"),
+        ({"A": None}, {"A": (1, 2), "B": None}, "A"),
+        ({"A": 1}, {"B": 1}, None),
+        ({"A": "a"}, {"B": "b"}, None),
+        ({"A": 1, "DEFAULT": 1}, {"B": 1, "DEFAULT": 1}, None),
+    ],
+)
+def test_a_missing_name_needs_equal_text_or_an_alias(carry, old, new, expected):
+    old, new = Enum("Before", old), Enum("After", new)
+    if expected:
+        assert carry(old.A, old, new) is new[expected]
+    else:
+        with pytest.raises((InvalidCall, JobFailed), match="After has no member A"):
+            carry(old.A, old, new)
+
+
+def test_flags_arrive_one_by_one():
+    old = IntFlag("Rights", {"READ": 1, "WRITE": 2, "ALL": 3})
+    new = IntFlag("Rights", {"ADMIN": 1, "READ": 2, "WRITE": 4, "ALL": 7})
+    sent = [old(0), old.ALL, old.READ | 64]
+    assert as_argument(sent, list[old], list[new]) == [0, new.READ | new.WRITE, new.READ | 64]
+    with pytest.raises(InvalidCall, match=r"now Rights\.WRITE"):
+        as_argument(old(4), old, new)
+    with pytest.raises(InvalidCall, match="no member ADMIN"):
+        as_argument(new.ALL, new, old)
+
+
+@pytest.mark.parametrize("make", [record, model])
+def test_a_value_keeps_its_class_in_a_union(make):
+    charge, refund = make("Charge", cents=int), make("Refund", cents=int)
+    for value, before, after in [
+        (Color.BLUE, Old | Color, New | Color),
+        (Color.RED, Color, int | New | Color),
+        (3, Old | int, New | int),
+        (str(ID), str, UUID | str),
+        ([Color.RED], list[Color], list[New] | list[Color]),
+        (refund(cents=1), refund | charge, charge | refund),
+    ]:
+        old, new = make(item=before), make(item=after)
+        assert repr(as_argument(old(item=value), old, new).item) == repr(value)
+    with pytest.raises(InvalidCall, match="sent as Refund, and is now Charge"):
+        as_argument(refund(cents=1), refund | charge, charge)
+
+
+def test_a_choice_that_only_pydantic_could_make_is_not_guessed():
+    in_order = pydantic.Field(union_mode="left_to_right")
+    old, new = (model(item=Annotated[each | int, in_order]) for each in (Old, New))
+    with pytest.raises(InvalidCall, match=r"Action \| int has changed"):
+        as_argument(old(item=Old.REMIND), old, new)
+    old, new = model("Before", item=UUID | str), model("After", item=UUID | str)
+    assert as_argument(old(item=ID), old, new).item == ID
+
+
+def test_a_remote_sender_may_use_other_types_than_the_worker():
+    cls = record(action=New, color=Color, count=int, day=date, id=str)
+    sent = {"action": Old.REMIND, "color": Color.GREEN, "count": 2, "day": "2030-01-02", "id": ID}
+    assert as_argument(sent, REMOTE, cls) == cls(
+        New.REMIND, Color.GREEN, 2, date(2030, 1, 2), str(ID)
+    )
+    assert as_argument([Color.BLUE, Old.DELETE], REMOTE, list[New | Color]) == [
+        Color.BLUE,
+        New.DELETE,
+    ]
+    with pytest.raises(InvalidCall, match="unknown field 'more'"):
+        as_argument({"id": ID, "more": 1}, REMOTE, record(id=UUID))
+
+
+@pytest.mark.parametrize(
+    ("before", "value", "after"),
+    [
+        (int, 1, float),
+        (Literal["a"], "a", str),
+        (str, "a", Literal["a", "b"]),
+        (Any, {"a": [1]}, dict[str, list[int]]),
+        (dict[int, int], {1: 2}, dict[int, Any]),
+        (datetime, datetime(2030, 1, 2, tzinfo=UTC), pydantic.AwareDatetime),
+        (Path, Path("a"), Path | int),
+    ],
+)
+def test_a_value_passes_a_change_that_leaves_it_equal(before, value, after):
+    for make_old, make_new in (record, record), (record, model), (model, record), (model, model):
+        old, new = make_old("Before", item=before), make_new("After", item=after)
+        assert as_argument(old(item=value), old, new).item == value
+
+
+def test_bytes_do_not_become_their_base64_in_a_model():
+    old = record(item=bytes)
+    with pytest.raises(InvalidCall, match=r"Row\.item.*bytes"):
+        as_argument(old(b"abc"), old, model(item=bytes))
+
+
+def test_a_result_may_lose_a_field_but_not_to_a_new_name():
+    old = record(id=UUID, total=int)
+    assert as_result(old(ID, 5), old, record(id=UUID)).id == ID
+    renamed = make_dataclass("Row", [("id", UUID), ("sum", int, field(default=0))])
+    with pytest.raises(JobFailed, match="total"):
+        as_result(old(ID, 5), old, renamed)
+
+
+def test_a_member_that_a_serializer_writes_is_not_guessed():
+    def version(action, write, read):
+        parse = pydantic.BeforeValidator(
+            lambda item: read(action, item) if isinstance(item, str) else item
+        )
+        return model(item=Annotated[action, parse, pydantic.PlainSerializer(write)])
+
+    old, new = (version(each, lambda item: item.name, getattr) for each in (Old, New))
+    assert as_argument(old(item=Old.REMIND), old, new).item is New.REMIND
+    by_number = (lambda item: f"#{item.value}", lambda cls, text: cls(int(text[1:])))
+    old, new = (version(each, *by_number) for each in (Old, New))
+    with pytest.raises(InvalidCall, match="members of Action have changed"):
+        as_argument(old(item=Old.REMIND), old, new)
+
+
+def test_unset_fields_follow_a_renumbered_key():
+    patch = pydantic.create_model("Patch", name=(str, ""))
+    before, after = IntEnum("Level", "LOW HIGH"), IntEnum("Level", "HIGH LOW")
+    old, new = model(items=dict[before, patch]), model(items=dict[after, patch])
+    received = as_argument(old(items={before.LOW: patch(), before.HIGH: patch(name="")}), old, new)
+    assert received.model_dump(exclude_unset=True)["items"] == {
+        after.LOW: {},
+        after.HIGH: {"name": ""},
+    }
+
+
+def test_a_call_describes_only_what_it_uses():
+    names = [f"COUNTRY_{number}" for number in range(500)]
+    before, after = Enum("Country", names), Enum("Country", names[::-1])
+    old, new = (
+        record(unused=record("Far", color=Color) | None, country=each) for each in (before, after)
+    )
+    value = old(None, before.COUNTRY_7)
+    assert len(body_of(value, old)) < 500
+    assert as_argument(value, old, new).country is after.COUNTRY_7
+
+
+def test_a_digest_is_equal_in_another_process():
+    script = "import jobs_typed_app as app, raftq.jobs.values.shapes as shapes; print(shapes.shape_digest({'a': app.Invoice}))"
+    printed = subprocess.check_output(
+        [sys.executable, "-c", script], cwd=Path(__file__).parent, text=True
+    )
+    assert printed.strip() == shape_digest({"a": jobs_typed_app.Invoice})
+    assert shape_digest({"a": record(item=list[Old])}) != shape_digest(
+        {"a": record(item=list[New])}
+    )
+
+
+# --- Random deploys --------------------------------------------------------------------------
+
+SCALARS = [1, "1234", b"abc", Decimal(1234), ID, date(2030, 1, 2), datetime(2030, 1, 2, tzinfo=UTC)]
+WRAPPERS = [
+    lambda cls, value: (cls, value),
+    lambda cls, value: (list[cls | None], [value, None]),
+    lambda cls, value: (dict[str, cls], {"key": value}),
+    lambda cls, value: (tuple[int, cls], (1, value)),
+    lambda cls, value: (bool | cls | list[date], value),
+]
+
+
+class Version(NamedTuple):
+    annotation: Any
+    value: Any
+
+
+class Deploy:
+    """Draws two versions of a type, each with the value that is meant.
+
+    `breaks` has the names of what was used, and is removed, renamed or retyped.
+    """
+
+    def __init__(self, rng):
+        self.rng = rng
+        self.breaks = []
+        self._count = 0
+
+    def name(self, stem):
+        self._count += 1
+        return f"{stem}{self._count:03}"
+
+    def change(self):
+        return self.rng.choices(["keep", "remove", "rename", "retype"], [30, 1, 1, 1])[0]
+
+    def class_names(self, stem):
+        name = self.name(stem)
+        return name, self.rng.choice([name, self.name(stem)])
+
+    def enum(self):
+        base = self.rng.choice([Enum, IntEnum, Flag])
+        before = [self.name("M") for _ in range(self.rng.choice([2, 3, 40]))]
+        used = meant = self.rng.choice(before)
+        after = [name for name in before if name == used or self.rng.random() < 0.8]
+        after.append(self.name("M"))
+        if self.change() in {"remove", "rename"}:
+            self.breaks.append(used)
+            meant = after[after.index(used)] = self.name("M")
+        self.rng.shuffle(after)
+        old, new = map(base, self.class_names("E"), [before, after])
+        return Version(old, old[used]), Version(new, new[meant])
+
+    def record(self, depth, makers):
+        make = self.rng.choice(makers)
+        before, after = {}, {}
+        for _ in range(self.rng.randint(1, 3)):
+            name, change = self.name("f"), self.change()
+            before[name], after[name] = self.field(
+                depth - 1, [record, model, named] if make is model else makers
+            )
+            if change != "keep":
+                self.breaks.append(name)
+            if change == "remove":
+                del after[name]
+            elif change == "rename":
+                after[self.name("f")] = after.pop(name)
+            elif change == "retype":
+                # A number stays equal as a Decimal.
+                value = self.rng.choice(
+                    [each for each in SCALARS if each != before[name].value and each != 1234]
+                )
+                after[name] = Version(type(value), value)
+        before["id"] = after["id"] = Version(UUID, ID)
+        after = dict(self.rng.sample(list(after.items()), len(after)))
+        old_name, new_name = self.class_names("R")
+        old = make(old_name, **{name: each.annotation for name, each in before.items()})
+        new = make(
+            old_name if make is struct else new_name,
+            **{name: each.annotation for name, each in after.items()},
+        )
+        if self.rng.random() < 0.5:
+            new = with_added_field(new, make)
+        return [
+            Version(cls, cls(**{name: each.value for name, each in fields.items()}))
+            for cls, fields in ((old, before), (new, after))
+        ]
+
+    def field(self, depth, makers):
+        if self.rng.random() < 0.3:
+            value = self.rng.choice(SCALARS)
+            return [Version(type(value), value)] * 2
+        versions = self.record(depth, makers) if depth and self.rng.random() < 0.6 else self.enum()
+        # pydantic would take the member with the number 1 for True.
+        wrap = self.rng.choice(WRAPPERS[:-1] if isinstance(versions[0].value, Enum) else WRAPPERS)
+        return [Version(*wrap(*each)) for each in versions]
+
+
+def shown(value):
+    """Unlike `==`, it tells a member from its number. pydantic has its own class for UTC."""
+    return re.sub(r"TzInfo\(\w+\)", "datetime.timezone.utc", repr(value))
+
+
+def with_added_field(cls, make):
+    if make is record:
+        return make_dataclass(cls.__name__, [("added", int, field(default=5))], bases=(cls,))
+    if make is model:
+        return pydantic.create_model(cls.__name__, __base__=cls, added=(int, 5))
+    return cls
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_random_deploy_changes_no_value(seed):
+    rng = random.Random(seed)
+    for _ in range(60):
+        deploy = Deploy(rng)
+        old, new = deploy.record(3, [record, model, struct, named])
+        if deploy.breaks:
+            with pytest.raises(InvalidCall, match=f"does not fit.*({'|'.join(deploy.breaks)})"):
+                as_argument(old.value, old.annotation, new.annotation)
+        else:
+            assert shown(as_argument(old.value, old.annotation, new.annotation)) == shown(new.value)
+            assert shown(as_argument(old.value, REMOTE, new.annotation)) == shown(new.value)
+        try:
+            result = as_result(old.value, old.annotation, new.annotation)
+        except JobFailed as failure:
+            assert any(name in failure.error for name in deploy.breaks)  # noqa: PT017
+        else:
+            assert shown(result) == shown(new.value)
+
+
+# --- On a node -------------------------------------------------------------------------------
+
+
+def declare(jobs, action, seen, *, fails=False):
+    note = jobs.task(name="note")(lambda value, _text="": seen.append(("failed", value)))
+
+    @jobs.task(name="apply", keep_result=True, on_failure=note, delivery_limit=1)
+    def apply(value: action, _text="") -> action:
+        if fails:
+            raise ValueError("no bank")
+        seen.append(("ran", value))
+        return value
+
+    return apply
+
+
+def test_names_pass_through_a_batch_a_failure_a_retry_and_a_result(create, cluster):
+    sender, broken, fixed, seen = create(), create(), create(), []
+    newest = Enum("Action", "REMIND DELETE")
+    declare(broken, New, seen, fails=True)
+    declare(fixed, newest, seen)
+    with sender.batch() as batch:
+        batch.add(declare(sender, Old, seen), Old.REMIND)
+    [job] = batch.jobs
+    with working(broken):
+        until(lambda: seen and job.status().state == "dead")
+    command = [sys.executable, "-m", "raftq", "job", "retry", job.id, "--url", cluster.url]
+    subprocess.run(command, check=True)
+    fixed.worker(burst=True).run()
+    assert seen == [("failed", New.REMIND), ("ran", newest.REMIND)]
+    assert job.result(timeout=60) is Old.REMIND
+
+
+def test_a_call_that_does_not_fit_keeps_its_names_for_on_failure(create):
+    sender, worker, seen = create(), create(unknown_task_timeout=0), []
+    declare(worker, Old, seen)
+    job = declare(sender, New, seen).enqueue(New.ARCHIVE)
+    worker.worker(burst=True).run()
+    worker.worker(burst=True).run()
+    assert "Action has no member ARCHIVE" in job.status().error
+    assert not seen
+
+
+def test_a_shape_makes_no_call_or_result_too_large(create, caplog):
+    limit = {"max_message_bytes": 2000}
+    jobs = create(queues={"default": limit}, results_options=limit)
+    cls = record("Long" * 100, action=Old, text=str)
+
+    @jobs.task(name="echo", keep_result=True)
+    def echo(value: cls) -> cls:
+        return value
+
+    value = cls(Old.REMIND, "x" * 1600)
+    with jobs.batch() as batch:
+        batch.add(echo, value)
+    sent = [*batch.jobs, echo.enqueue(value)]
+    jobs.worker(burst=True).run()
+    assert [job.result(timeout=60) for job in sent] == [value, value]
+    assert caplog.text.count("no room for the description") == 4
