@@ -17,6 +17,7 @@ from raftq.queue.structures.offset_index import OffsetIndex
 from raftq.queue.structures.packed_rows import Row
 from raftq.queue.structures.span_rows import (
     SpanRows,
+    bounds,
     fresh_rows,
     read_span,
     read_starts,
