@@ -83,13 +83,12 @@ def choose_job(newest_first: Sequence[Terms], call: Terms, queue: QueueRules) ->
     return None
 
 
-def is_in_time(status: MessageStatus, call: Terms, *, tolerance: float) -> bool:
+def is_in_time(status: MessageStatus, call: Terms, *, sent_at: float, tolerance: float) -> bool:
     """Apply rules 1 and 2 to a waiting job of which only the status is known."""
     if status.until is None or status.delivery_count:
         return call.delay == 0
-    if call.delay is None and status.until < call.due - tolerance:
-        return False
-    return status.until <= call.due + tolerance
+    earliest = call.due if call.delay is None else sent_at + call.delay
+    return earliest - tolerance <= status.until <= call.due + tolerance
 
 
 def may_be_overtaking(tasks: Registry, outgoing: Outgoing, queue: QueueRules) -> bool:

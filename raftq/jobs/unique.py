@@ -189,8 +189,10 @@ class UniqueSender:
             return False
         if token.terms is not None and request.terms.delay != 0:
             return True
-        # The call that has made the job may have come later than its token.
-        return is_in_time(status, request.terms, tolerance=_TOLERANCE_SECONDS)
+        # The token lacks the time, or a later call than its own may have made the job.
+        return is_in_time(
+            status, request.terms, sent_at=token.written_at, tolerance=_TOLERANCE_SECONDS
+        )
 
     def _will_start(self, status: MessageStatus, task_name: str) -> bool:
         """Whether the job waits, and has an attempt left.

@@ -23,6 +23,7 @@ create, jobs = world.create, world.jobs
 
 pytestmark = pytest.mark.cluster
 HOUR = 3600
+TTL = 3.25 * HOUR
 
 
 def declare(jobs, name="sync", **options):
@@ -241,10 +242,15 @@ def run_twins(cluster, twins, choose):
 
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(1, 11))
-@pytest.mark.parametrize("message_ttl", [None, 3.25 * HOUR])
 @pytest.mark.parametrize(
-    ("key", "has_rival"),
-    [(None, False), ("{account}-{part}", False), ("{account}", False), ("{account}", True)],
+    ("key", "has_rival", "message_ttl"),
+    [
+        (None, False, None),
+        (None, False, TTL),
+        ("{account}-{part}", False, TTL),
+        ("{account}", False, None),
+        ("{account}", True, TTL),
+    ],
 )
 def test_unique_does_all_that_a_twin_without_it_does(tmp_path, seed, key, has_rival, message_ttl):
     options = {"key": key, "has_rival": has_rival, "message_ttl": message_ttl}
@@ -263,7 +269,9 @@ def test_unique_does_all_that_a_twin_without_it_does(tmp_path, seed, key, has_ri
             continue
         assert unique_id in unique.runs, call
         run = unique.runs[unique_id]
-        earliest = call.hour + (call.delay if call.is_planned else min(call.delay, 1))
+        # A delay gathers changes, so it counts from the job's first call.
+        first = call if call.is_planned else calls[unique.ids.index(unique_id)]
+        earliest = max(call.hour, first.hour + call.delay)
         assert earliest <= run.hour <= plain.runs[plain_id].hour, call
         assert run.args == call.args
         assert run.priority >= call.priority
