@@ -2,8 +2,8 @@
 
 Everything in them exists twice, in a snapshot and only in the log. From 0.4.0 on, there are also the
 clusters of `compat_registry.py` and `compat_patches.py`, and from 0.5.0 on the files of `compat_kept.py` and
-`compat_results.py`. Release 0.6.0 adds those of `compat_singles.py` and `compat_outbox.py`.
-Under the release, with Java:
+`compat_results.py`. Release 0.6.0 adds those of `compat_singles.py` and `compat_outbox.py`,
+and 0.7.0 those of `compat_saved_tables.py`. Under the release, with Java:
 
     python compat_archive.py ARCHIVE
 """
@@ -14,6 +14,7 @@ import sys
 import tarfile
 import tempfile
 import time
+import traceback
 from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
@@ -22,8 +23,9 @@ import compat_features
 import compat_kept
 import compat_patches
 import compat_registry
+import compat_saved_tables
 import compat_singles
-from compat_processes import clock_set_to, run_django, run_script
+from compat_processes import HERE, clock_set_to, run_django, run_script
 from compat_services import services
 from compat_site import PASSWORD, Site, command, drain, numbered
 
@@ -195,12 +197,32 @@ def _write(spark, root):
     if FEATURE_LEVEL >= 6:
         for name, options in compat_singles.NODE_OPTIONS.items():
             kept[name] = compat_singles.fill(root / name, **options)
+    if FEATURE_LEVEL >= 7:
+        kept["analyzed"] = compat_saved_tables.fill(spark, root / "analyzed")
     digests = {
         name: {n: [group.applied_index, group.machine.digest().hex()] for n, group in own.items()}
         for name, own in groups.items()
     }
     notes = {"stopped_at_ns": time.time_ns(), "digests": digests, "kept": kept}
     (root / "notes.json").write_text(json.dumps(notes))
+
+
+def _relative_tracebacks():
+    """A context in which tracebacks, which failed jobs store, name no directory of this machine."""
+    format_frame = traceback.StackSummary.format_frame_summary
+
+    def format_relative(*arguments, **options):
+        text = format_frame(*arguments, **options)
+        return text.replace(f"{HERE}/", "").replace(f"{TREE}/", "")
+
+    return mock.patch.object(traceback.StackSummary, "format_frame_summary", format_relative)
+
+
+def _check_has_no_paths(root):
+    for file in filter(Path.is_file, root.rglob("*")):
+        content = file.read_bytes()
+        for path in (root, HERE, TREE, Path(sys.prefix)):
+            assert bytes(path) not in content, f"{file} names {path}"
 
 
 def _anonymous(member):
@@ -219,8 +241,9 @@ if __name__ == "__main__":
     ):
         register(running)
         # Log time never runs backwards, so the data must be older than any clock that opens it.
-        with clock_set_to(time.time_ns() - 3 * 365 * 86_400 * 10**9):
+        with clock_set_to(time.time_ns() - 3 * 365 * 86_400 * 10**9), _relative_tracebacks():
             _write(running, Path(directory))
+        _check_has_no_paths(Path(directory))
         with tarfile.open(sys.argv[1], "x:xz") as target:
             for entry in sorted(Path(directory).iterdir()):
                 target.add(entry, entry.name, filter=_anonymous)

@@ -8,7 +8,7 @@ import json
 import shlex
 import shutil
 from collections import defaultdict
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 from compat_processes import wait_for
 from compat_site import PASSWORD, command, fetch, gateway, sqs, take
@@ -72,6 +72,14 @@ REMOVAL_COMMANDS = """
     queue status values 0/0 | queue delete-key values deleted | queue describe values
     send exports a | queue cancel exports 0/0 --ready
     cluster log-leases | cluster end-log-lease 0-1
+"""
+TOPIC_COMMANDS = """
+    queue create topic | queue subscribe topic billing --filter type=paid | send topic a
+    queue describe topic --subscription billing
+"""
+JOB_COMMANDS = """
+    job list tasks | job show {dead} | job show {finished} | dead peek tasks | job retry {dead}
+    job cancel --queue tasks --task invert
 """
 STANDBY_COMMANDS = "queue describe fair --url {west} | queue promote fair --url {west}"
 
@@ -293,6 +301,27 @@ def _sixth_release(recorder, node):
     call("wait_for_room", queue=values.id, partition=0, sender=1, size=1, timeout=0)
 
 
+def _seventh_release(recorder, node):
+    """A subscription gets a filter, and a dead job is shown, retried and cancelled."""
+    from raftq.jobs import Jobs  # Older releases import this module too.
+
+    recorder.commands(node.url, TOPIC_COMMANDS)
+    with closing(Jobs(node.url, timeout=60)) as jobs:
+
+        @jobs.task(name="invert", queue="tasks", keep_result=True, delivery_limit=1)
+        def invert(number):
+            return 1 / number
+
+        ids = {"dead": invert.enqueue(0).id, "finished": invert.enqueue(1).id}
+        jobs.worker(burst=True).run()
+    call = recorder.operations(node.url)
+    [queue] = call("metadata", queue="tasks")["queues"]
+    partition = {"name": "tasks", "subscription": "default", "partition": 0}
+    call("message_details", start=0, single=True, **partition)
+    call("await_messages", id=queue["id"], offsets=bytes(8), wait_us=0, **partition)
+    recorder.commands(node.url, JOB_COMMANDS, **ids)
+
+
 def _add_a_node(recorder, node, data):
     recorder.commands(node.url, "cluster configure --replication-factor 1 --no-auto-rebalance")
     recorder.enter_context(Node("n2", data=data, join=node.url)).ready()
@@ -362,6 +391,8 @@ def observe(root):
                 _fifth_release(recorder, logs, root / "archive")
                 if FEATURE_LEVEL >= 6:
                     _sixth_release(recorder, logs)
+                if FEATURE_LEVEL >= 7:
+                    _seventh_release(recorder, logs)
         _add_a_node(recorder, west, root / "joined")
         _secure(recorder, west, root / "password")
         tls = "tls init {tls} --hosts 127.0.0.1 | tls renew {tls}"

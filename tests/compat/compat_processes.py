@@ -16,9 +16,17 @@ from raftq.embedded.address import format_address, free_addresses
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
 
-LEVELS = {"94e7496": 1, "8541a1b": 2, "4ecd4dd1": 3, "3ae7be90": 4, "6ac28c56": 5, "fb499aa4": 6}
+LEVELS = {
+    "94e7496": 1,
+    "8541a1b": 2,
+    "4ecd4dd1": 3,
+    "3ae7be90": 4,
+    "6ac28c56": 5,
+    "fb499aa4": 6,
+    "35f4cdef": 7,
+}
 """The commit of each release from 0.1.0 on, with its highest feature level."""
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = RELEASES = tuple(LEVELS)
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = RELEASES = tuple(LEVELS)
 LAST_TWO = RELEASES[-2:]
 HERE = Path(__file__).resolve().parent
 CURRENT = HERE.parents[1]

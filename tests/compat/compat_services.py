@@ -16,6 +16,7 @@ from pathlib import Path
 import compat_features
 import kombu
 from compat_fifth_services import FIFTH_SERVICES
+from compat_seventh_services import SEVENTH_SERVICES
 from compat_site import DAY, PASSWORD, Site, command, drain, numbered, refuses, sqs, take
 from compat_sixth_services import SIXTH_SERVICES
 from compat_third_services import THIRD_SERVICES
@@ -200,7 +201,13 @@ SERVICES = {
 
 def services(level):
     """The pairs of `fill` and `check` for the release of this feature level, by name."""
-    added = {2: SERVICES, 3: THIRD_SERVICES, 5: FIFTH_SERVICES, 6: SIXTH_SERVICES}
+    added = {
+        2: SERVICES,
+        3: THIRD_SERVICES,
+        5: FIFTH_SERVICES,
+        6: SIXTH_SERVICES,
+        7: SEVENTH_SERVICES,
+    }
     return {name: pair for first in added if first <= level for name, pair in added[first].items()}
 
 

@@ -9,6 +9,7 @@ import compat_aged
 import compat_features
 import compat_kept
 import compat_registry
+import compat_saved_tables
 import compat_singles
 import pytest
 from compat_archive import (
@@ -30,6 +31,7 @@ from compat_processes import (
     LEVELS,
     RELEASES,
     SECOND,
+    SEVENTH,
     SIXTH,
     THIRD,
     clock_set_to,
@@ -38,6 +40,7 @@ from compat_processes import (
     wait_for,
 )
 from compat_services import check_mirror, check_users, services
+from compat_seventh_services import check_filters, check_grants, check_returned
 from compat_site import Site, command, drain, numbered
 from compat_sixth_services import check_removed
 from compat_third_services import check_paused
@@ -78,10 +81,17 @@ def levels(node):
 
 
 def levels_of_east(commit, usual):
-    """Indexed logs, subscriptions that expire and removals have raised the logs that hold them."""
+    """Indexed logs, subscriptions that expire, removals and filters have raised the logs that hold them."""
+    if commit in since(SEVENTH):
+        return {usual, 6, 7}
     if commit in since(SIXTH):
         return {usual, 6}
     return {usual, 5} if commit in since(FIFTH) else {usual}
+
+
+def levels_of_west(commit, usual):
+    """Grants on a subscription have raised the metadata log."""
+    return {usual, 7} if commit in since(SEVENTH) else {usual}
 
 
 def test_released_entries_replay_to_the_released_digests(commit, notes, tmp_path):
@@ -101,7 +111,7 @@ def test_released_entries_replay_to_the_released_digests(commit, notes, tmp_path
         elif name == "east":
             assert found == levels_of_east(commit, min(LEVELS[commit], 3))
         else:
-            assert found == {min(LEVELS[commit], 3)}
+            assert found == levels_of_west(commit, min(LEVELS[commit], 3))
 
 
 @pytest.mark.parametrize(
@@ -120,7 +130,7 @@ def test_every_feature_continues_from_snapshots_and_logs(commit, notes, tmp_path
         Site(east.url, west.url, tmp_path) as site,
     ):
         usual = min(level, LOG_LEVEL)
-        expected = levels_of_east(commit, usual), {usual}
+        expected = levels_of_east(commit, usual), levels_of_west(commit, usual)
         wait_for(f"level {level}", lambda: (levels(east), levels(west)) == expected)
         for phase in PHASES:
             queue_features(compat_features.check, east.url, phase)
@@ -289,7 +299,7 @@ def test_a_log_archive_is_audited_read_and_continued(commit, notes, tmp_path):
     assert history(0)[4:] == ["redriven", "delivered", "acknowledged"]
 
 
-@releases_from(THIRD, unmarked=[THIRD, FIFTH])
+@releases_from(THIRD, unmarked=[THIRD, FIFTH, SIXTH])
 def test_backups_restore_every_feature_into_new_clusters(commit, notes, tmp_path, monkeypatch):
     """Releases 0.3.0 and 0.4.0 wrote backups in the same format."""
     # A key is costly to derive, and both commands need the same.
@@ -305,6 +315,10 @@ def test_backups_restore_every_feature_into_new_clusters(commit, notes, tmp_path
             check_paused(site, f"paused-{phase}", None)
             if commit in since(SIXTH):
                 check_removed(site, f"removed-{phase}", notes["kept"][phase]["removed"])
+            if commit in since(SEVENTH):
+                check_filters(site, f"filters-{phase}", None)
+                check_grants(site, f"grants-{phase}", None)
+                check_returned(site, f"returned-{phase}", None)
 
 
 @pytest.mark.parametrize("commit", [THIRD])
@@ -372,3 +386,19 @@ def test_an_export_continues(spark, notes, tmp_path, phase):
     assert (report.messages, report.total_messages) == (5, 25)
     bodies = pq.read_table(exported, columns=["body"])["body"].to_pylist()
     assert sorted(map(int, bodies)) == list(range(25))
+
+
+@pytest.mark.parametrize("commit", since(SEVENTH))
+def test_saved_tables_give_the_report_of_a_replay(spark, notes, tmp_path):
+    import pyarrow.parquet as pq
+
+    root = tmp_path / "analyzed"
+    expected, intervals = compat_saved_tables.analyze(spark, root, "new tables")
+    for table in ("events", "messages"):
+        released = pq.read_table(root / "tables" / table)
+        current = pq.read_table(root / "new tables" / table)
+        assert released.num_rows
+        assert set(released.schema) <= set(current.schema)
+    report, replayed_intervals = compat_saved_tables.analyze(spark, root, "tables")
+    assert report == expected
+    assert replayed_intervals == notes["kept"]["analyzed"] < intervals

@@ -1,10 +1,11 @@
-"""Filters and grants on a subscription, with the nodes, clients and tools of release 0.6.0."""
+"""Filters and grants on a subscription, with the nodes, clients and tools of releases 0.6.0 and 0.7.0."""
 
+from contextlib import contextmanager
 from subprocess import PIPE, STDOUT
 
 import pytest
 from compat_load import check_healthy, restart, wait_for_level, with_backlog
-from compat_processes import CURRENT, SIXTH, WAIT_SECONDS, Nodes, spawn
+from compat_processes import CURRENT, SEVENTH, SIXTH, WAIT_SECONDS, Nodes, spawn
 from compat_site import PASSWORD
 
 import raftq
@@ -107,8 +108,10 @@ def add_grant(client):
     return OF_ALL_LOGS
 
 
-@pytest.mark.parametrize("opt_in", [add_filter, add_grant])
-def test_released_tools_work_until_an_opt_in_and_then_ask_for_an_upgrade(tree_of, tmp_path, opt_in):
+@contextmanager
+def with_tools(released, tmp_path):
+    """Yields a client of a current node, and a function that returns the output of each tool that fails."""
+
     def failures():
         receipt = client.send("orders", b"x")
         commands = {
@@ -122,7 +125,7 @@ def test_released_tools_work_until_an_opt_in_and_then_ask_for_an_upgrade(tree_of
         tools["archive reader"] = ("-c", READ_ARCHIVE, tmp_path / "current")
         status, output = run(CURRENT, "-m", "raftq", "archive", tmp_path / "current", "--url", url)
         assert status == 0, output
-        results = {name: run(tree_of(SIXTH), *tool, "--url", url) for name, tool in tools.items()}
+        results = {name: run(released, *tool, "--url", url) for name, tool in tools.items()}
         return {name: output for name, (status, output) in results.items() if status}
 
     with (
@@ -133,10 +136,23 @@ def test_released_tools_work_until_an_opt_in_and_then_ask_for_an_upgrade(tree_of
         with raftq.Client(url, timeout=WAIT_SECONDS) as client:
             client.create_queue("orders", partitions=1)
             assert client.status()["feature_level"] == FEATURE_LEVEL
-            assert failures() == {}
-            expected = opt_in(client)
-            found = failures()
+            yield client, failures
+
+
+@pytest.mark.parametrize("opt_in", [add_filter, add_grant])
+def test_released_tools_work_until_an_opt_in_and_then_ask_for_an_upgrade(tree_of, tmp_path, opt_in):
+    with with_tools(tree_of(SIXTH), tmp_path) as (client, failures):
+        assert failures() == {}
+        expected = opt_in(client)
+        found = failures()
     assert found.keys() == expected.keys(), found
     for name, text in expected.items():
         assert text in found[name]
         assert "upgrade raftq" in found[name]
+
+
+def test_the_tools_of_level_7_work_with_both_on_current_nodes(tree_of, tmp_path):
+    with with_tools(tree_of(SEVENTH), tmp_path) as (client, failures):
+        add_filter(client)
+        add_grant(client)
+        assert failures() == {}

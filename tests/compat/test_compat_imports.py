@@ -7,7 +7,7 @@ from typing import get_type_hints
 
 import pytest
 from compat_pickles import contents
-from compat_processes import CURRENT, HERE, LAST_TWO, RELEASES, run_script
+from compat_processes import CURRENT, HERE, LAST_TWO, RELEASES, SIXTH, run_script, since
 
 import raftq
 from raftq.compat import MOVED, find_moved
@@ -42,13 +42,14 @@ def test_a_moved_module_is_one_object_under_both_paths(of_spark):
         assert import_module(path).__spec__.name == MOVED[path]
 
 
-def test_the_modules_of_release_0_6_0_keep_their_paths(tree_of):
+@pytest.mark.parametrize("commit", since(SIXTH))
+def test_released_modules_keep_their_paths(tree_of, commit):
     def modules(root):
         paths = (each.relative_to(root).with_suffix("") for each in root.glob("raftq/**/*.py"))
         return {".".join(path.parts).removesuffix(".__init__") for path in paths}
 
-    gone = modules(tree_of("fb499aa4")) - modules(CURRENT)
-    without_successor = {"raftq.spark.analysis.periods"}
+    gone = modules(tree_of(commit)) - modules(CURRENT)
+    without_successor = {"raftq.spark.analysis.periods"} if commit == SIXTH else set()
     assert {name for name in gone if find_moved(name) is None} == without_successor
 
 

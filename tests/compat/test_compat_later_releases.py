@@ -33,6 +33,7 @@ from compat_processes import (
     LAST_TWO,
     LEVELS,
     SECOND,
+    SEVENTH,
     SIXTH,
     THIRD,
     WAIT_SECONDS,
@@ -43,6 +44,7 @@ from compat_processes import (
     spawn,
     wait_for,
 )
+from compat_seventh_services import SEVENTH_SERVICES
 from compat_site import DAY, PASSWORD, Site, drain, gateway, numbered, sqs
 from compat_sixth_services import SIXTH_SERVICES
 from compat_third_services import THIRD_SERVICES
@@ -436,6 +438,7 @@ def test_jobs_outlast_an_upgrade_and_results_wait_for_it(tree_of, tmp_path):
         jobs.close()
 
 
+@pytest.mark.soak
 def test_a_rolling_upgrade_from_level_5_loses_nothing(tree_of, tmp_path):
     """The release has folded queues and written kept files. One node returns to it on the way."""
     released = tree_of(FIFTH)
@@ -469,6 +472,7 @@ def test_a_rolling_upgrade_from_level_5_loses_nothing(tree_of, tmp_path):
         check_refuses_the_data(nodes, "n3", released)
 
 
+@pytest.mark.soak
 def test_a_rolling_upgrade_from_level_6_loses_nothing(tree_of, tmp_path):
     """The release has a backlog, removed keys, and jobs with their results."""
     with Nodes(tmp_path, 3) as nodes:
@@ -486,6 +490,33 @@ def test_a_rolling_upgrade_from_level_6_loses_nothing(tree_of, tmp_path):
             for name, (_, check) in SIXTH_SERVICES.items():
                 check(site, name, kept[name])
         check_healthy(nodes)
+
+
+def test_a_rolling_upgrade_from_level_7_loses_nothing(tree_of, tmp_path):
+    """The release has a backlog, removed keys, filters, returned letters and jobs. One node returns to it on the way."""
+    released = tree_of(SEVENTH)
+    services = SIXTH_SERVICES | SEVENTH_SERVICES
+    del services["grants"]  # This cluster has no users.
+    with Nodes(tmp_path, 3) as nodes:
+        for name in nodes.names:
+            nodes.start(name, released)
+        wait_for_level(nodes, 7)
+        with (
+            raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client,
+            gateway(nodes.url) as endpoint,
+        ):
+            site = SimpleNamespace(east=client, east_url=nodes.url, gateway=endpoint)
+            kept = {name: fill(site, name) for name, (fill, _) in services.items()}
+            with with_backlog(nodes.url), under_load(nodes.url) as progress:
+                steps = [("n1", CURRENT), ("n2", CURRENT), ("n1", released), ("n1", CURRENT)]
+                for name, tree in [*steps, ("n3", CURRENT)]:
+                    restart(nodes, name, tree)
+                    progress()
+                wait_for_level(nodes, FEATURE_LEVEL)
+            for name, (_, check) in services.items():
+                check(site, name, kept[name])
+        check_healthy(nodes)
+        check_refuses_the_data(nodes, "n3", released)
 
 
 WITH_THREE_QUEUES = """

@@ -25,6 +25,7 @@ RELEASED = {
         CLEANUP FAILURE_COUNTS KEPT_FILES KEY_INDEX QUEUE_WIDE_SUBSCRIPTIONS REGISTRY_NAMES TUNNELS
     """,
     6: "ERASURE READY_CANCELS REMOVAL SEQUENCE_GAPS SPLIT_BATCHES",
+    7: "FILTERS SUBSCRIPTION_GRANTS",
 }
 RULES = {name: rule for name, rule in vars(levels).items() if isinstance(rule, levels.Rule)}
 
@@ -47,7 +48,7 @@ def test_no_rule_of_a_queue_group_is_above_the_level_of_the_logs():
             RULES[name].level
             for name in used
             - {"QUEUE_WIDE_SUBSCRIPTIONS", "KEPT_FILES", "CLEANUP", "KEY_INDEX", "READY_CANCELS"}
-            - {"REMOVAL", "ERASURE", "FILTERS"}
+            - {"REMOVAL", "ERASURE", "FILTERS", "FULL_KEY_SCANS", "SCATTERED_JOINS", "BULK_EXPIRY"}
         )
         == LOG_LEVEL
     )

@@ -3,7 +3,7 @@
 import pickle
 
 import pytest
-from compat_processes import FIFTH, LEVELS, SECOND, SIXTH, THIRD, run_script
+from compat_processes import FIFTH, LEVELS, SECOND, SEVENTH, SIXTH, THIRD, run_script
 from compat_snapshots import saved
 
 from raftq.batch import encode, encode_stamp
@@ -54,6 +54,7 @@ def failed_backlog(level, **options):
         (THIRD, [{}, {"ordering": "key"}, {"fair": True, "delivery_rate_per_key": "1/1h"}]),
         (FIFTH, [{}, {"ordering": "key"}, {"retain": "log", "index_keys": True}]),
         (SIXTH, [{"index_keys": True, "keep_last": 1, "forget_keys": True}]),
+        (SEVENTH, [{"ordering": "key", "priorities": 3}]),
     ],
 )
 def test_snapshots_and_digests_equal_those_of_the_release(tree_of, commit, kinds, tmp_path):
