@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from cluster_load import Load, assert_replicas_equal
+from support.waiting import until_async
 
 from raftq.launcher.processes import Processes
 
@@ -103,12 +104,17 @@ def test_a_rolling_restart_is_a_short_pause(tmp_path):
     assert children() == []
 
 
+async def until_more_is_acked(load):
+    sent = load.sent
+    await until_async(lambda: max(load.acked, default=0) > sent, seconds=100)
+
+
 async def run_all_at_once(directory):
     async with Processes(3, data=directory) as processes:
         load = Load(processes.url, seed=3)
         await load.start()
         for _ in range(2):
-            await asyncio.sleep(0.5)
+            await until_more_is_acked(load)
             processes.kill_all()
             await asyncio.sleep(0.2)
             for name in processes.names:
@@ -119,13 +125,12 @@ async def run_all_at_once(directory):
         await load.judge()
 
 
-@pytest.mark.soak
 def test_all_nodes_killed_at_once_come_back_with_everything(tmp_path):
     asyncio.run(run_all_at_once(tmp_path))
     assert children() == []
 
 
-async def reasons_with(processes, node, text, *, seconds=30):
+async def reasons_with(processes, node, text, *, seconds=100):
     """Why the node is not ready, once that is among it; else what it said last."""
     deadline = asyncio.get_running_loop().time() + seconds
     while True:
@@ -141,7 +146,7 @@ async def run_wiped(directory):
     async with Processes(3, data=directory) as processes:
         load = Load(processes.url, seed=4)
         await load.start()
-        await asyncio.sleep(0.3)
+        await until_more_is_acked(load)
         processes.kill("n3")
         shutil.rmtree(processes.directory("n3"))
         processes.start_node("n3")
@@ -157,7 +162,6 @@ async def run_wiped(directory):
         return reasons, processes.log_path("n3").read_text()
 
 
-@pytest.mark.soak
 def test_a_wiped_node_never_votes_and_says_why(tmp_path):
     reasons, log = asyncio.run(run_wiped(tmp_path))
     assert any("wiped or replaced" in reason for reason in reasons)

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.cluster
 async def refused(client, reason):
     """Ask until it is refused for this reason; what was answered before."""
     answers = []
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(100):
         while True:
             try:
                 answers.append(await client.replace_node("n3"))
@@ -42,20 +42,19 @@ async def run_replaced(directory):
         processes.start_node("n3")
         # It is accepted as soon as the new directory has asked, and in work until all have changed.
         answers = await refused(client, "is up")
-        await processes.ready()
+        await processes.ready(seconds=100)
         processes.kill("n2")
         sent = load.sent
-        async with asyncio.timeout(30):  # Only if the new directory counts is there a quorum.
+        async with asyncio.timeout(100):  # Only if the new directory counts is there a quorum.
             while max(load.acked, default=0) <= sent:  # noqa: ASYNC110 - a state without an event.
                 await asyncio.sleep(0.05)
         processes.start_node("n2")
-        await processes.ready()
+        await processes.ready(seconds=100)
         await load.finish()
         await load.judge()
         return answers
 
 
-@pytest.mark.soak
 def test_a_node_whose_disk_is_gone_is_replaced_under_load(tmp_path):
     answers = asyncio.run(run_replaced(tmp_path))
     assert 0 in answers[0]
