@@ -28,6 +28,8 @@ class Patch(BaseModel):
     text: str = None
     code: str = Field("", min_length=4)
     tags: list[str] = Field(default_factory=list, min_length=1)
+    sizes: list[int] = Field(default_factory=lambda: [1], min_length=2)
+    salt: bytes = Field(b"", min_length=1)
     url: HttpUrl = "https://example.com"
 
     @pydantic.field_validator("nickname")
@@ -57,6 +59,13 @@ class Upload:
     url: HttpUrl | None = None
 
 
+@pydantic.dataclasses.dataclass
+class Draft:
+    text: str = None
+    attachment: BaseModel | None = None
+
+
+Folder = create_model("Folder", drafts=(list[Draft], ...))
 Login = create_model("Login", password=(SecretStr, ...), text=(str, None))
 Event = create_model("Event", at=(AwareDatetime, ...), hidden=(int, Field(0, exclude=True)))
 Measure = create_model("Measure", values=(list[float], ...), count=(int, ...))
@@ -66,6 +75,8 @@ Measure = create_model("Measure", values=(list[float], ...), count=(int, ...))
     ("annotation", "value"),
     [
         (Patch, Patch()),
+        (Draft, Draft()),
+        (Folder, Folder(drafts=[Draft(), Draft("a")])),
         (Stamp | Patch, Patch(nickname="a", url=URL)),
         (Request, Request(one=Patch(), many={1: [Patch(text="a"), Patch()]})),
         (pydantic.RootModel[list[Patch]], pydantic.RootModel[list[Patch]]([Patch()])),
@@ -100,6 +111,7 @@ def test_a_result_is_stored_as_its_serializer_rounds_it():
 
 
 def test_a_result_without_an_annotation_keeps_its_json_form():
+    assert as_result([Patch()], list[Stamp | Patch], Any)[0]["sizes"] == [1]
     assert as_result(Patch(), Any, Any)["nickname"] is None
     assert as_result({"path": Path("a")}, Any, Any) == {"path": "a"}
 

@@ -7,13 +7,15 @@ from enum import Enum
 from typing import Any, Final, Literal, get_args, get_origin
 from uuid import UUID
 
-from raftq.jobs.values.kinds import JSON_SCALARS, cached_by_class, is_path_or_url
+from raftq.jobs.values.kinds import JSON_SCALARS, cached_by_class, is_model, is_path_or_url
 
 _EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, int, float)
 
 
 def declared_fields(cls: Any) -> dict[str, Any]:
     """The `FieldInfo` of each field. pydantic by itself resolves forward references only on first use."""
+    if not is_model(cls):  # One of pydantic's dataclasses has them too.
+        return dict(getattr(cls, "__pydantic_fields__", {}))
     if not cls.__pydantic_complete__:
         cls.model_rebuild(raise_errors=False)
     return dict(cls.model_fields)
@@ -27,7 +29,9 @@ def reads_field_names(cls: Any) -> bool:
 
 def json_key(cls: Any, name: str) -> str:
     """The key of a field in the model's JSON."""
-    return name if reads_field_names(cls) else cls.model_fields[name].serialization_alias or name
+    if not is_model(cls) or reads_field_names(cls):
+        return name
+    return cls.model_fields[name].serialization_alias or name
 
 
 @cached_by_class
@@ -36,11 +40,20 @@ def constant_defaults(cls: Any) -> dict[str, Any]:
     defaults = {}
     for name, field in declared_fields(cls).items():
         factory = field.default_factory
-        default = factory() if factory in _EMPTY_FACTORIES else field.default
+        default = factory() if _is_pure(factory) else field.default
         is_tag = get_origin(field.annotation) is Literal and default in get_args(field.annotation)
         if _is_constant(default) and not is_tag and not field.exclude:
             defaults[name] = default
     return defaults
+
+
+def _is_pure(factory: Any) -> bool:
+    """Whether it surely has no effects and one result, as `list` and `lambda: ["a"]` have."""
+    code = getattr(factory, "__code__", None)
+    if code is None:
+        return factory in _EMPTY_FACTORIES
+    has_inner_code = any(map(inspect.iscode, code.co_consts))
+    return not (code.co_names or code.co_freevars or code.co_varnames or has_inner_code)
 
 
 def _is_constant(value: Any) -> bool:
@@ -50,6 +63,8 @@ def _is_constant(value: Any) -> bool:
         return _is_constant(list(value.items()))
     if isinstance(value, list | tuple | set | frozenset):
         return all(map(_is_constant, value))
+    if isinstance(value, bytes):  # pydantic writes any others in its own way.
+        return not value
     is_text = isinstance(value, UUID | Decimal | date | time | timedelta)
     return is_text or type(value) in JSON_SCALARS or is_path_or_url(type(value))
 

@@ -113,11 +113,15 @@ def _unset_defaults(value: Any) -> dict[Any, Any]:
         has_parts = _may_hold_model(type(item)) or is_record(type(item))
         if has_parts and (inner := _unset_defaults(item)):
             found[key] = inner
-    if not is_model(type(value)):
-        return found
-    if value.__pydantic_root_model__:
+    if getattr(value, "__pydantic_root_model__", False):
         return dict(found.get("root", {}))
-    for name, default in constant_defaults(type(value)).items():
-        if name not in value.model_fields_set and getattr(value, name) == default:
-            found[name] = True
-    return found
+    return found | dict.fromkeys(fields_at_default(value), True)
+
+
+def fields_at_default(value: Any) -> list[str]:
+    """The unset fields that have their constant default. A dataclass of pydantic does not know which are set."""
+    given = getattr(value, "model_fields_set", ())
+    defaults = constant_defaults(type(value))
+    return [
+        name for name in defaults if name not in given and getattr(value, name) == defaults[name]
+    ]

@@ -173,6 +173,8 @@ class LocalShape:
             return _literal(get_args(hint.annotation))
         if issubclass(cls, Enum):
             return _enum(cls, cls.__members__.values())
+        if is_model(cls) and not any(map(is_model, cls.__bases__)):
+            return Node("other", cls.__name__)  # `BaseModel` itself cannot be inspected.
         if is_model(cls):
             return self._model(cls)
         if (
@@ -184,10 +186,17 @@ class LocalShape:
             fields = {
                 name: self._add(each, is_in_model=is_in_model) for name, each in hints.items()
             }
-            return Node(kind, cls.__name__, fields=fields)
+            return Node(kind, cls.__name__, fields=fields, defaults=self._defaults(cls))
         kind, arguments = _collection(hint)
         parts = [self._add(each, is_in_model=is_in_model) for each in arguments]
         return Node(kind, cls.__name__ if kind == "other" else "", parts)
+
+    def _defaults(self, cls: Any) -> dict[str, Any]:
+        defaults = model_classes.constant_defaults(cls) if self._is_extended else {}
+        return {
+            model_classes.json_key(cls, name): write(default, is_exact=False, is_extended=True)
+            for name, default in defaults.items()
+        }
 
     def _model(self, cls: Any) -> Node:
         fields = {}
@@ -199,12 +208,7 @@ class LocalShape:
         self.has_serializers |= bool(model_classes.serialized_fields(cls))
         if cls.__pydantic_root_model__:
             return Node("RootModel", cls.__name__, list(fields.values()))
-        defaults = {}
-        if self._is_extended:
-            for name, default in model_classes.constant_defaults(cls).items():
-                defaults[model_classes.json_key(cls, name)] = write(
-                    default, is_exact=False, is_extended=True
-                )
+        defaults = self._defaults(cls)
         allows_extra = cls.model_config.get("extra") == "allow"
         return Node(
             "model", cls.__name__, fields=fields, defaults=defaults, allows_extra=allows_extra

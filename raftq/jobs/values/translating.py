@@ -10,6 +10,7 @@ Rules:
 
 from collections.abc import Callable, Sequence
 from copy import deepcopy
+from itertools import chain, repeat
 from typing import Any, Final
 
 from raftq.jobs.values.comparing import check_no_field_dropped
@@ -90,7 +91,8 @@ class _Translation:
             return None
         if self._sent.is_inferred and not self._has_names(sent):
             return data
-        if "union" not in (sent_node.kind, own_node.kind):
+        keeps_json = self._is_result and own_node.kind == UNTYPED
+        if keeps_json or "union" not in (sent_node.kind, own_node.kind):
             return self._single(data, sent, own, position)
         key = id(data), sent, own
         if key not in self._unions:
@@ -210,7 +212,7 @@ class _Translation:
         if UNKNOWN in (own.kind, sent.kind):
             return data  # The reader says which annotation it cannot evaluate.
         if own.kind == UNTYPED and (self._is_result or sent.kind == UNTYPED):
-            return data
+            return self._with_defaults(data, sent_ref) if self._sent.is_extended else data
         if sent.kind in ENUMS and own.kind in ENUMS:
             return translate_member(data, sent, own)
         if "RootModel" in (sent.kind, own.kind):
@@ -222,6 +224,23 @@ class _Translation:
         if sent.kind == own.kind and sent.kind != "Literal":
             return data if isinstance(sent_ref, str) else self._opaque(data, sent_ref, own_ref)
         return self._retyped(data, sent, own, position)
+
+    def _with_defaults(self, data: Any, ref: Ref) -> Any:
+        """The JSON with the defaults that its sender has left out, for a reader that has no class."""
+        members = self._sent_matcher.best_members(data, ref, is_in_model=False)
+        sent = self._sent.node(members[0] if members else UNTYPED)
+        if sent.kind == "RootModel":
+            return self._with_defaults(data, sent.parts[0])
+        if isinstance(data, dict) and sent.kind in OBJECTS:
+            fields = deepcopy(sent.defaults) | data
+            return {
+                name: self._with_defaults(item, _field_ref(sent, name))
+                for name, item in fields.items()
+            }
+        if isinstance(data, list) and sent.kind in ARRAYS:
+            refs = chain(item_refs(sent, len(data)), repeat(UNTYPED))
+            return list(map(self._with_defaults, data, refs))
+        return data
 
     def _with_unset(
         self,

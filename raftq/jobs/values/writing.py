@@ -14,7 +14,8 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from raftq.jobs.values.kinds import JSON_SCALARS, field_names, is_model, is_path_or_url, is_record
-from raftq.jobs.values.models import model_writer
+from raftq.jobs.values.model_classes import constant_defaults
+from raftq.jobs.values.models import fields_at_default, model_writer
 from raftq.jobs.values.refusals import unsupported
 
 
@@ -67,6 +68,8 @@ class Writer:
                 return function
         if is_model(cls):
             return model_writer(cls, is_exact=self._is_exact, omits_defaults=self._omits_defaults)
+        if is_record(cls) and self._omits_defaults and constant_defaults(cls):
+            return self._without_defaults
         if is_record(cls):
             return self._struct if issubclass(cls, msgspec.Struct) else self._record
         if is_path_or_url(cls) and self._is_extended:
@@ -93,6 +96,12 @@ class Writer:
                 data[name] = item
             elif item is not msgspec.UNSET:
                 data[name] = self.write(item)
+        return data
+
+    def _without_defaults(self, record: Any) -> dict[str, Any]:
+        data = self._record(record)
+        for name in fields_at_default(record):
+            del data[name]
         return data
 
     def _struct(self, struct: msgspec.Struct) -> dict[str, Any]:
