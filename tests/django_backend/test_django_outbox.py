@@ -26,6 +26,7 @@ from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
 from django_in_process import called, calls, receiving, working
 from support.waiting import until
+from support.withheld_quorum import CONTENT, check_waits_for_quorum
 
 import raftq
 from raftq.contrib.django import declared
@@ -653,3 +654,23 @@ def test_the_guides_retries_outlast_an_hours_outage(configured, cluster, client,
         mail_server["is_up"] = True
         cluster.advance("3h")
         until(lambda: worker.stats.succeeded == 1)
+
+
+@pytest.mark.parametrize("sender", ["application", "relay"])
+def test_a_row_stays_until_a_quorum_has_its_task(with_outbox, stored, sender):
+    def enqueue():
+        with transaction.atomic(using=DATABASE):
+            pack.enqueue(CONTENT)
+
+    def send():
+        try:
+            return relay_once() if sender == "relay" else enqueue()
+        finally:
+            db.connections.close_all()
+
+    with with_outbox(queue_options={"acks": "leader"}):
+        if sender == "relay":
+            with outage():
+                enqueue()
+        check_waits_for_quorum(send, has_original=rows.exists)
+    assert stored() == [CONTENT]

@@ -17,6 +17,7 @@ import psycopg
 import pytest
 from support.postgres_server import running_postgres
 from support.waiting import until, until_async
+from support.withheld_quorum import CONTENT, check_waits_for_quorum
 
 import raftq
 from raftq.embedded import Cluster
@@ -124,6 +125,19 @@ def test_late_commits_are_sent_and_rollbacks_are_not(scenario, postgres, databas
     asyncio.run(main())
     with pytest.raises(RuntimeError, match="inside the transaction"):
         outbox.enqueue(database, QUEUE, b"alone")
+
+
+def test_a_row_stays_until_a_quorum_has_its_message(postgres, database, tmp_path):
+    async def relay():
+        async with raftq.AsyncClient(cluster.url) as client:
+            await client.create_queue(QUEUE, dedup_window="1h", acks="leader")
+            await Scenario(postgres, client).relay()
+
+    with database.transaction():
+        outbox.enqueue(database, QUEUE, CONTENT.encode())
+    rows = partial(postgres.query, "SELECT id FROM outbox")
+    with Cluster(1, data=tmp_path) as cluster:
+        check_waits_for_quorum(lambda: asyncio.run(relay()), has_original=rows)
 
 
 def test_a_second_relay_does_not_overtake_the_first(scenario, database):
@@ -317,7 +331,7 @@ async def inject_faults(postgres, nodes, client, programs):
     await progress()
 
 
-@pytest.mark.soak
+@pytest.mark.campaign("rounds")
 @pytest.mark.parametrize("rounds", [1, 10])
 def test_each_row_has_its_effect_once_under_sigkill(postgres, tmp_path, rounds):
     async def main():

@@ -177,6 +177,37 @@ def test_a_limit_that_is_raised_during_a_measurement_holds(world):
         world.carry_out(scenario)
 
 
+def test_a_first_removal_during_a_measurement_expires_nothing(world):
+    """The trim cuts the oldest batch, so the leader must read that one."""
+    floor = RetainedSize.floor
+    has_begun = asyncio.Event()
+    is_removed = asyncio.Event()
+
+    def slow_floor(size, limit):
+        steps = floor(size, limit)
+        if not has_begun.is_set():
+            next(steps)
+            has_begun.set()
+        while not is_removed.is_set():
+            yield 1 << 30
+        return (yield from steps)
+
+    async def scenario(client):
+        await client.create_queue("q", **LOG, compression="none")
+        await client.send_many("q", [b"trimmed", bytes(1_000)], keys=b"quiet")
+        await client.send("q", bytes(1_400), key=b"erased")
+        await client.send("q", b"newest", key=b"quiet")
+        await client.trim("q", before=1, force=True)
+        await client.update_queue("q", retain_bytes=2_000)
+        await has_begun.wait()
+        await client.delete_key("q", b"erased")
+        is_removed.set()
+        assert await offsets_after_expiry(client) == [1, 3]
+
+    with patch.object(RetainedSize, "floor", slow_floor):
+        world.carry_out(scenario)
+
+
 def test_a_long_log_is_read_once_and_later_removals_make_room(world):
     async def send(client, numbers):
         for number in numbers:
