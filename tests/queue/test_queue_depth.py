@@ -197,6 +197,23 @@ def test_delayed_messages_expire_and_lose_their_time_to_live_in_a_redrive(kind, 
     assert sorted(world.consume()) == sent
 
 
+@kinds("plain", "priorities", "key-priorities", "fair")
+def test_bulk_expiry_spares_the_reminders_between_overdue_messages(kind, depth):
+    world = DeepWorld(kind)
+    soon = world.scattered(60)
+    sent = world.send(
+        depth, due=world.scattered(600, every=2), expire=lambda at: soon(at) if at % 4 else 0
+    )
+    fresh = world.send()
+    world.tick(61)
+    while not (deliveries := world.client.receive()):
+        world.tick()
+    assert offsets(*deliveries[0].ranges) == fresh
+    assert world.consume() == []
+    world.wait(600)
+    assert sorted(world.consume()) == sent[::4]
+
+
 def test_messages_in_flight_outlive_their_time_to_live(depth):
     world = DeepWorld("key")
     world.send(depth, expire=world.scattered(60))

@@ -5,7 +5,6 @@ searches. After an outage their neighbours are mostly overdue too, and one cut r
 aligned, so that each is visited once, in whatever order the ticks and receives reach them.
 """
 
-from collections.abc import Iterable
 from typing import Final
 
 from raftq.limits import SECOND
@@ -14,7 +13,8 @@ from raftq.queue.effects import Effect
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
-from raftq.queue.structures.spans import merge_equal
+from raftq.queue.structures.ranges import RangeSet
+from raftq.queue.structures.spans import Span, merge_equal
 
 ACTIVATING_ENTRIES = 4_096
 """This many overdue expiry times in a group hold up receives for about a second, which is worth a level."""
@@ -51,17 +51,42 @@ def expire_ranges(
     state: State,
     partition: Partition,
     subscription: Subscription,
-    ranges: Iterable[tuple[int, int]],
+    ranges: RangeSet,
     now: int,
 ) -> tuple[int, list[Effect]]:
     """Expire the ready and delayed messages in these ranges; return the number of spans and the effects."""
+    withdrawn: list[Span] = []
+    for start, stop in _bridged(partition, subscription, ranges):
+        withdrawn += state.withdraw(partition, subscription, start, stop)
     effects: list[Effect] = []
     spans = 0
-    for start, stop in ranges:
-        first = subscription.finished.first_missing(max(start, subscription.start))
-        if first >= stop:
-            continue
-        for span in merge_equal(state.withdraw(partition, subscription, first, stop)):
-            effects += expire(partition, subscription, span, now)
+    for span in merge_equal(withdrawn):
+        for start, stop in ranges.covered(span.start, span.stop):
+            effects += expire(partition, subscription, span._replace(start=start, stop=stop), now)
             spans += 1
+        for start, stop in ranges.missing(span.start, span.stop):
+            partition.revive(subscription, span._replace(start=start, stop=stop))
     return spans, effects[:1]  # Every span has the same effect.
+
+
+def _bridged(
+    partition: Partition, subscription: Subscription, ranges: RangeSet
+) -> list[tuple[int, int]]:
+    """Join ranges across finished messages, so that fewer cuts remove them.
+
+    A ready queue without keys does not hold scheduled messages, so the caller can put those back at no cost.
+    """
+    first_unfinished = subscription.finished.first_missing
+    bridged: list[tuple[int, int]] = []
+    reached = -1
+    for low, stop in ranges:
+        start = first_unfinished(max(low, subscription.start))
+        if start >= stop:
+            continue
+        if start <= reached:
+            start, _ = bridged.pop()
+        bridged.append((start, stop))
+        reached = first_unfinished(stop)
+        if partition.traits.keys is None:
+            reached = first_unfinished(partition.timers.scheduled.waiting.first_missing(reached))
+    return bridged
