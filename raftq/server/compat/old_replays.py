@@ -22,8 +22,8 @@ from raftq.ids import METADATA_GROUP, GroupId, Index
 from raftq.limits import REPAIR_RESPONSE_BYTES, SECOND
 from raftq.queue.commands import layout
 from raftq.queue.commands.activate import read_activate_level
+from raftq.queue.machine import QueueMachine
 from raftq.raft.entry import COMMANDS, Entry, commands
-from raftq.server.controller.feature_level import applied_level
 from raftq.server.log_leases import LogLeases
 from raftq.storage.group_log import GroupLog
 from raftq.wire import operations as ops
@@ -66,6 +66,7 @@ async def check_listed(number: GroupId, group: Group | None, agreed_level: int) 
 
 async def _stored_level(group: Group) -> int | None:
     """The highest level that the replica has applied or its entries activate; None if it has stopped."""
+    assert isinstance(group.machine, QueueMachine)
     log = group.log
     last_index = log.last_index
     checked_through = 0
@@ -73,7 +74,7 @@ async def _stored_level(group: Group) -> int | None:
     while not group.stopped:
         checked_through = max(checked_through, group.applied_index, log.extent.gone_through)
         if checked_through >= last_index:
-            return max(level, applied_level(group))
+            return max(level, group.machine.level)
         entries = _readable_entries(log, Index(checked_through + 1), Index(last_index + 1))
         level = max([level, *map(_activated_level, entries)])
         # An unreadable entry is passed over, because no replay can apply it either.
