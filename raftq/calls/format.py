@@ -6,6 +6,7 @@ Queued messages and stored results depend on this format and on both hashes, so 
 import hashlib
 import json
 import math
+from collections.abc import Iterable
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -29,6 +30,7 @@ _OPTIONAL_FIELDS: Final = (
     "hinted_arguments",
     "annotated_by",
     "shapes",
+    "types",
 )
 
 
@@ -60,6 +62,8 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     """In a call of an `on_failure`, the task that has failed. Its annotations apply too."""
     shapes: list[dict[str, Any]] | None = None
     """The sender's annotation of each typed argument, and then of each hinted one."""
+    types: str | None = None
+    """The `joint_digest` of the shapes, in a message that has no room for them."""
 
     @property
     def is_extended(self) -> bool:
@@ -77,24 +81,48 @@ _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 
 def encode(call: Call) -> bytes:
     """Unlike msgspec, `json` keeps NaN, lone surrogates and integers of any size."""
+    return _ENCODER.encode(_fields(call)).encode()
+
+
+def _fields(call: Call) -> dict[str, Any]:
     fields = msgspec.structs.asdict(call)
     for name in _OPTIONAL_FIELDS:
         if fields[name] is None:
             del fields[name]
     if call.typed_arguments:
         fields["task"] += _suffix(call)
+    return fields
+
+
+def joint_digest(digests: Iterable[str]) -> str:
+    """Return one short digest for the shapes of all of a call's arguments."""
+    return hashlib.sha256(" ".join(digests).encode()).hexdigest()[:6]
+
+
+def body_with_digest(call: Call) -> bytes | None:
+    """Encode a call with a digest in place of its shapes. Leaving out its empty fields makes room for that.
+
+    Returns None for the call of a remote task, whose shapes no worker has.
+    """
+    if call.shapes:
+        if any(shape.get("is_inferred") for shape in call.shapes):
+            return None
+        digest = joint_digest(shape["digest"] for shape in call.shapes)
+        call = msgspec.structs.replace(call, shapes=None, types=digest)
+    fields = {name: value for name, value in _fields(call).items() if value}
     return _ENCODER.encode(fields).encode()
 
 
 def shortest_body(call: Call, body: bytes) -> bytes:
-    """The encoded call without its shapes, if a worker can read it so.
+    """The encoded call without its shapes or their digest, if a worker can read it so.
 
     A call that has fitted its queue in release 0.7.0 must not become too large through them.
     """
-    if not call.shapes or call.is_extended:
+    name, value = ("shapes", call.shapes) if call.shapes else ("types", call.types)
+    if not value or call.is_extended:
         return body
-    # `shapes` is the last field, and cutting it off saves encoding the arguments again.
-    field = f',"shapes":{_ENCODER.encode(call.shapes)}}}'.encode()
+    # It is the last field, and cutting it off saves encoding the arguments again.
+    field = f',"{name}":{_ENCODER.encode(value)}}}'.encode()
     return body.removesuffix(field) + b"}" if body.endswith(field) else body
 
 

@@ -55,7 +55,7 @@ class Outcome(msgspec.Struct, kw_only=True):
     error: str = ""
     traceback: str = ""
     shape: dict[str, Any] | None = None
-    """That of the annotation by which a typed value was written."""
+    """That of the annotation by which a typed value was written, or only its digest."""
 
     def encode(self) -> bytes:
         """Unlike msgspec, `json` keeps NaN and huge integers."""
@@ -146,17 +146,15 @@ def decode_outcome(record: bytes) -> Outcome:
 
 
 def without_shape(record: bytes) -> bytes:
-    """A result that is too large for the log, in the form of release 0.7.0, which may still fit."""
+    """Return a result with only the digest of its shape. That takes the room of a failure's empty fields."""
     outcome = decode_outcome(record)
     if outcome.shape is None or outcome.shape.get("is_extended"):
         return record
-    log.warning(
-        "the result of the job %s of %s has no room for the description of its classes, so a deploy "
-        "that changes them could change it; raise max_message_bytes of the log of results",
-        outcome.id,
-        escape(outcome.task),
-    )
-    return msgspec.structs.replace(outcome, shape=None).encode()
+    fields = msgspec.structs.asdict(outcome)
+    fields["shape"] = {"digest": outcome.shape["digest"]}
+    for name in ("reason", "error", "traceback"):
+        del fields[name]
+    return _ENCODER.encode(fields).encode()
 
 
 def latest_outcome(

@@ -22,7 +22,10 @@ from jobs_world import working
 from support.waiting import until
 from typing_extensions import TypedDict
 
+from raftq.calls.format import body_with_digest, decode, encode, shortest_body
 from raftq.jobs import InvalidCall, JobFailed
+from raftq.jobs.outcomes import Outcome, without_shape
+from raftq.jobs.values.hints import Hint
 from raftq.jobs.values.shapes import shape_digest
 
 cluster, client, create, prefix = world.cluster, world.client, world.create, world.prefix
@@ -31,6 +34,7 @@ ID = UUID(int=7)
 Old = Enum("Action", "DELETE REMIND")
 New = Enum("Action", "ARCHIVE DELETE REMIND")
 Color = Enum("Color", "RED GREEN BLUE")
+Size = StrEnum("Size", "SMALL LARGE")
 both_ways = pytest.mark.parametrize("carry", [as_argument, as_result])
 
 
@@ -180,6 +184,12 @@ def test_a_remote_sender_may_use_other_types_than_the_worker():
     ("before", "value", "after"),
     [
         (int, 1, float),
+        (int, 1, int | None),
+        (float, 1.0, int),
+        (str, "small", Size),
+        (Literal["small"], "small", Size),
+        (Size, Size.SMALL, str),
+        (Size, Size.SMALL, Literal["small"]),
         (Literal["a"], "a", str),
         (str, "a", Literal["a", "b"]),
         (Any, {"a": [1]}, dict[str, list[int]]),
@@ -192,6 +202,26 @@ def test_a_value_passes_a_change_that_leaves_it_equal(before, value, after):
     for make_old, make_new in (record, record), (record, model), (model, record), (model, model):
         old, new = make_old("Before", item=before), make_new("After", item=after)
         assert as_argument(old(item=value), old, new).item == value
+
+
+@pytest.mark.parametrize(
+    ("before", "value", "after"),
+    [
+        (int, 2**60 + 1, float),
+        (float, 1.5, int),
+        (int, 1, Old),
+        (Old, Old.REMIND, int),
+        (str, "huge", Size),
+        (int | None, None, int),
+        (list[int | None], [None], list[int] | None),
+        (pydantic.conint(le=9) | None, 5, pydantic.conint(le=1) | None),
+        (list[int], [5], list[Annotated[int, pydantic.Field(le=1)]]),
+    ],
+)
+def test_a_value_that_a_narrower_field_cannot_hold_waits(before, value, after):
+    old = model(item=before)
+    with pytest.raises(InvalidCall, match=r"does not fit: Row\.item"):
+        as_argument(old(item=value), old, model(item=after))
 
 
 def test_bytes_do_not_become_their_base64_in_a_model():
@@ -429,7 +459,7 @@ def test_a_call_that_does_not_fit_keeps_its_names_for_on_failure(create):
     assert not seen
 
 
-def test_a_shape_makes_no_call_or_result_too_large(create, caplog):
+def test_a_shape_makes_no_call_or_result_too_large(create):
     limit = {"max_message_bytes": 2000}
     jobs = create(queues={"default": limit}, results_options=limit)
     cls = record("Long" * 100, action=Old, text=str)
@@ -444,4 +474,28 @@ def test_a_shape_makes_no_call_or_result_too_large(create, caplog):
     sent = [*batch.jobs, echo.enqueue(value)]
     jobs.worker(burst=True).run()
     assert [job.result(timeout=60) for job in sent] == [value, value]
-    assert caplog.text.count("no room for the description") == 4
+
+    deployed = create(queues={"default": limit}, results_options=limit)
+    changed = record("Long" * 100, action=New, text=str)
+
+    @deployed.task(name="echo", keep_result=True)
+    def echo_changed(value: changed) -> changed:
+        return value
+
+    waiting = echo.enqueue(value)
+    deployed.worker(burst=True).run()
+    assert "its classes have changed" in waiting.status().error
+    with pytest.raises(JobFailed, match="its classes have changed"):
+        deployed.get(sent[0].id).result(timeout=60)
+
+
+def test_a_digest_takes_no_more_room_than_no_shape():
+    body = body_of(Old.REMIND, Old)
+    call = decode(body)
+    guarded = body_with_digest(call)
+    assert len(guarded) <= len(shortest_body(call, body))
+    passed_on = decode(guarded)
+    assert shortest_body(passed_on, encode(passed_on)) == shortest_body(call, body)
+    stored = Outcome(task="give", id="1").encode_with(Old.REMIND, Hint(Old))
+    bare = Outcome(task="give", id="1", value=Old.REMIND.value, is_typed=True)
+    assert len(without_shape(stored)) <= len(bare.encode())

@@ -65,6 +65,13 @@ class Draft:
     attachment: BaseModel | None = None
 
 
+class Visit(BaseModel):
+    at: AwareDatetime = Field(default_factory=datetime.now)
+    code: str = Field(default_factory=lambda: uuid4().hex, max_length=4)
+    text: str = None
+
+
+Diary = create_model("Diary", visits=(list[Visit], ...))
 Folder = create_model("Folder", drafts=(list[Draft], ...))
 Login = create_model("Login", password=(SecretStr, ...), text=(str, None))
 Event = create_model("Event", at=(AwareDatetime, ...), hidden=(int, Field(0, exclude=True)))
@@ -76,6 +83,8 @@ Measure = create_model("Measure", values=(list[float], ...), count=(int, ...))
     [
         (Patch, Patch()),
         (Draft, Draft()),
+        (Visit, Visit()),
+        (Diary, Diary(visits=[Visit(code="a"), Visit()])),
         (Folder, Folder(drafts=[Draft(), Draft("a")])),
         (Stamp | Patch, Patch(nickname="a", url=URL)),
         (Request, Request(one=Patch(), many={1: [Patch(text="a"), Patch()]})),
@@ -106,6 +115,24 @@ def test_a_default_that_is_left_out_stays_unset_and_keeps_its_value():
         as_argument(old(), old, create_model("Note", text=(str, "other"), tries=(int, 3)))
 
 
+def test_a_default_that_is_computed_on_import_is_that_of_the_sender():
+    old, new = (
+        create_model("Note", at=(AwareDatetime, NOW.replace(day=day, tzinfo=None)))
+        for day in (1, 2)
+    )
+    received = as_argument(old(), old, new)
+    assert (received.at.day, received.model_fields_set) == (1, set())
+
+
+def test_a_computed_default_that_only_the_new_class_refuses_waits():
+    old, new = (
+        create_model("Note", at=(each, Field(default_factory=datetime.now)))
+        for each in (datetime, AwareDatetime)
+    )
+    with pytest.raises(InvalidCall, match=r"does not fit: Note\.at"):
+        as_argument(old(), old, new)
+
+
 def test_a_result_is_stored_as_its_serializer_rounds_it():
     assert as_result(Stamp(at=NOW), Stamp, Stamp).at == NOW.replace(microsecond=0)
 
@@ -113,6 +140,7 @@ def test_a_result_is_stored_as_its_serializer_rounds_it():
 def test_a_result_without_an_annotation_keeps_its_json_form():
     assert as_result([Patch()], list[Stamp | Patch], Any)[0]["sizes"] == [1]
     assert as_result(Patch(), Any, Any)["nickname"] is None
+    assert as_result(Visit(), Any, Any)["text"] is None
     assert as_result({"path": Path("a")}, Any, Any) == {"path": "a"}
 
 
@@ -162,6 +190,41 @@ def test_an_invalid_model_waits_only_if_its_shape_has_changed(create, limit, exp
     worker.worker(burst=True).run()
     assert expected in job.status().error
     assert (job.status().state == "dead") == (expected == "InvalidValue")
+
+
+@pytest.mark.parametrize("annotation", [Any, object])
+def test_on_failure_gets_a_model_that_has_become_invalid(create, annotation):
+    jobs, closed, seen = create(), [], []
+
+    class Seat(BaseModel):
+        at: AwareDatetime
+        code: bytes
+        row: int = 1
+
+        @pydantic.model_validator(mode="after")
+        def in_time(self):
+            if closed:
+                raise ValueError("it is too late")
+            return self
+
+    cls = create_model("Ticket", seats=(list[Seat], ...), url=(HttpUrl, Field(alias="link")))
+
+    @jobs.task(name="note")
+    def note(ticket: annotation):
+        seen.append(ticket)
+
+    @jobs.task(name="enter", delivery_limit=1, on_failure=note)
+    def enter(ticket: cls):
+        pass
+
+    ticket = cls(seats=[Seat(at=NOW, code=b"abcd")], link=URL)
+    job = enter.enqueue(ticket)
+    closed.append(True)
+    jobs.worker(burst=True).run()
+    jobs.worker(burst=True).run()
+    assert "InvalidValue" in job.status().error
+    assert seen == [ticket]
+    assert seen[0].seats[0].model_fields_set == {"at", "code"}
 
 
 def test_a_value_that_has_become_invalid_fails_in_the_testing_mode():

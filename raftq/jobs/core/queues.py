@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from raftq.calls.format import Call, level_of, shortest_body
+from raftq.calls.format import Call, body_with_digest, level_of, shortest_body
 from raftq.client.api import QueueClient
 from raftq.client.encryption import MARKED_OVERHEAD_BYTES
 from raftq.client.ports import SECOND_US
@@ -317,7 +317,7 @@ def check_size(body: bytes, max_message_bytes: Size | None, *, added_bytes: int 
 
 
 def _body_in(queue: QueueSummary, outgoing: Outgoing, log: logging.Logger) -> bytes:
-    """The call's body, without its shapes if they make it too large for the queue."""
+    """The call's body. Shapes that make it too large for the queue give way to their digest, or to nothing."""
     limit = queue.config.get("max_message_bytes") or DEFAULT_MESSAGE_BYTES
     added_bytes = MARKED_OVERHEAD_BYTES if queue.config.get("encrypted") else 0
     if len(outgoing.body) + added_bytes <= limit:
@@ -325,6 +325,9 @@ def _body_in(queue: QueueSummary, outgoing: Outgoing, log: logging.Logger) -> by
     body = shortest_body(outgoing.call, outgoing.body)
     if len(body) > limit or body == outgoing.body:
         return outgoing.body
+    guarded = body_with_digest(outgoing.call)
+    if guarded is not None and len(guarded) <= max(len(body), limit - added_bytes):
+        return guarded
     log.warning(
         "a call of %s has no room for the description of its classes, so a deploy that changes "
         "them could change its values; raise max_message_bytes of the queue %r",

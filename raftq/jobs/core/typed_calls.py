@@ -12,16 +12,16 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from raftq.calls.format import Call
+from raftq.calls.format import Call, joint_digest
 from raftq.errors import InvalidCall
 from raftq.jobs.core.binding import argument_hints
 from raftq.jobs.values.comparing import check_no_field_dropped, check_same, check_without_annotation
 from raftq.jobs.values.hints import Hint
 from raftq.jobs.values.kinds import HINTED, PLAIN, TYPED, kind_of
-from raftq.jobs.values.reading import read
-from raftq.jobs.values.refusals import Misfit, advice_for
+from raftq.jobs.values.reading import read, read_unvalidated
+from raftq.jobs.values.refusals import UNDESCRIBED, Misfit, advice_for
 from raftq.jobs.values.sent_shapes import inferred_shape, shape_to_send
-from raftq.jobs.values.shapes import Shape, telling_hints
+from raftq.jobs.values.shapes import Shape, local_shape, telling_hints
 from raftq.jobs.values.translating import is_unchanged, read_changed
 from raftq.jobs.values.writing import write, write_all_fields
 
@@ -81,10 +81,13 @@ def read_arguments(call: Call, functions: _Functions) -> Call:
     values = _by_place(call)
     places = [*typed, *(call.hinted_arguments or [])]
     shapes = dict(zip(places, call.shapes or [], strict=False))
+    if call.types is not None and call.types != _own_digest(functions, call, places):
+        raise InvalidCall(f"the call of {call.task} does not fit: {UNDESCRIBED}")
+    read_one = _read_checked if call.annotated_by is None else _read_for_on_failure
     for place in places:
         try:
             hints = _hints(functions, call, place)
-            values[place] = _read_checked(
+            values[place] = read_one(
                 values[place], shapes.get(place), hints, is_typed=place in typed
             )
         except InvalidValue as error:
@@ -92,6 +95,12 @@ def read_arguments(call: Call, functions: _Functions) -> Call:
         except Exception as error:
             raise InvalidCall(f"{_named(call, place)} does not fit: {_problem(error)}") from None
     return _with_values(call, values)
+
+
+def _own_digest(functions: _Functions, call: Call, places: Sequence[_Place]) -> str:
+    """Return the `types` that this version of the task would give the call."""
+    shapes = [local_shape(_hints(functions, call, place), is_extended=False) for place in places]
+    return joint_digest(each.shape.digest for each in shapes)
 
 
 def _is_plain(call: Call) -> bool:
@@ -151,6 +160,24 @@ def _read_checked(
     if is_typed and kind_of(value) == PLAIN:
         raise TypeError("it is a typed value, and the parameter's annotation names no such type")
     return value
+
+
+def _read_for_on_failure(
+    data: Any, shape: _ShapeJson | None, hints: Sequence[Hint], *, is_typed: bool
+) -> Any:
+    """Read one argument, also a model that has become invalid. Otherwise that failure would go unreported."""
+    try:
+        return _read_checked(data, shape, hints, is_typed=is_typed)
+    except Exception:
+        if shape is None:
+            raise
+        sent = msgspec.convert(shape, Shape)
+        # A call that was passed on as it is has the shape of the failed task alone.
+        for own in (hints, hints[-1:]):
+            if is_unchanged(sent, own):
+                with suppress(Exception):
+                    return read_unvalidated(data, *telling_hints(own), is_extended=sent.is_extended)
+        raise
 
 
 def _read_unchanged(data: Any, sent: Shape, hints: Sequence[Hint]) -> Any:

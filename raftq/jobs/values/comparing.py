@@ -108,7 +108,7 @@ def _model_read_back(model: Any) -> Any:
         received = read(write(model, is_exact=False), hint)
         check_same(model, received, is_exact=False)
         return received
-    return read(write(model, is_exact=False, is_extended=True), hint)
+    return read(write(model, is_extended=True), hint, is_extended=True)
 
 
 def check_without_annotation(value: Any, *, is_extended: bool) -> None:

@@ -1,15 +1,20 @@
 """What the class of a pydantic model declares."""
 
 import inspect
-from datetime import date, time, timedelta
+from collections.abc import Iterator
+from datetime import time, timedelta
 from decimal import Decimal
 from enum import Enum
+from types import NoneType
 from typing import Any, Final, Literal, get_args, get_origin
 from uuid import UUID
 
 from raftq.jobs.values.kinds import JSON_SCALARS, cached_by_class, is_model, is_path_or_url
 
 _EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, int, float)
+_BOUNDS: Final = (
+    "gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "max_digits", "decimal_places",
+)  # fmt: skip
 
 
 def declared_fields(cls: Any) -> dict[str, Any]:
@@ -65,7 +70,8 @@ def _is_constant(value: Any) -> bool:
         return all(map(_is_constant, value))
     if isinstance(value, bytes):  # pydantic writes any others in its own way.
         return not value
-    is_text = isinstance(value, UUID | Decimal | date | time | timedelta)
+    # A date does not count: `= datetime.now()` gives each process a default of its own.
+    is_text = isinstance(value, UUID | Decimal | time | timedelta)
     return is_text or type(value) in JSON_SCALARS or is_path_or_url(type(value))
 
 
@@ -100,12 +106,25 @@ def _has_serializer(annotations: list[Any]) -> bool:
     )
 
 
-def constraints_of(field: Any) -> list[str]:
-    """A field's bounds and patterns, as text that is equal in every process."""
-    names = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern")
+def constraints_of(cls: Any) -> list[list[str]]:
+    """Return what each field demands beside its type, as text that is equal in every process."""
     return [
-        f"{name}={bound}"
-        for each in field.metadata
-        for name in names
-        if isinstance(bound := getattr(each, name, None), int | float | str | Decimal)
+        [f"required={field.is_required()}", *sorted(_constraints_in(field.annotation, field))]
+        for field in declared_fields(cls).values()
     ]
+
+
+def _constraints_in(*parts: Any) -> Iterator[str]:
+    """Yield the bounds, the patterns and each None in these parts of an annotation, at any depth."""
+    for part in parts:
+        if part is NoneType:
+            yield "None"
+        elif type(part).__name__ == "FieldInfo":
+            yield from _constraints_in(*part.metadata)
+        elif arguments := get_args(part):
+            yield from (f"[{each}]" for each in _constraints_in(*arguments))
+        elif not isinstance(part, type | Enum):
+            for name in _BOUNDS:
+                bound = getattr(part, name, None)
+                if isinstance(bound, int | float | str | Decimal):
+                    yield f"{name}={bound}"

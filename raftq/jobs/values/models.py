@@ -24,6 +24,14 @@ would overwrite data with defaults."""
 _WITHOUT_PARTS: Final = JSON_SCALARS | {datetime, *WRITTEN_AS_TEXT}
 
 
+class InvalidModel(Misfit):
+    """A model refuses its JSON. `field_names` has the names on the way to each refused part."""
+
+    def __init__(self, problem: str, field_names: Iterable[str] = ()) -> None:
+        super().__init__(problem, MAKE_VALID)
+        self.field_names = set(field_names)
+
+
 def model_writer(cls: Any, *, is_exact: bool, omits_defaults: bool) -> Callable[[Any], Any]:
     """The function that gives the JSON form of this class's models.
 
@@ -38,7 +46,7 @@ def model_writer(cls: Any, *, is_exact: bool, omits_defaults: bool) -> Callable[
         except ValueError as error:
             raise Misfit(str(error), CONVERT) from error
         if is_exact and isinstance(data, dict):
-            for path, inner in _models_in(model, "", []):
+            for path, inner in models_in(model, "", []):
                 if unset := _declared(type(inner)) - inner.__pydantic_fields_set__:
                     data.setdefault(UNSET_KEY, {})[path] = sorted(unset)
         return data
@@ -49,7 +57,7 @@ def model_writer(cls: Any, *, is_exact: bool, omits_defaults: bool) -> Callable[
 def model_reader(cls: Any, *, is_json: bool) -> Callable[[Any], Any]:
     """The function that validates this class's models. Without `is_json`, some parts are values already.
 
-    Its `Misfit` quotes no values, because the error of a job is stored in the clear.
+    Its `InvalidModel` quotes no values, because the error of a job is stored in the clear.
     """
     from pydantic_core import ValidationError, to_json  # noqa: PLC0415 - it comes with the model.
 
@@ -67,14 +75,20 @@ def model_reader(cls: Any, *, is_json: bool) -> Callable[[Any], Any]:
         except ValidationError as error:
             first = error.errors()[0]
             place = ".".join(map(str, [cls.__name__, *first["loc"]]))
-            raise Misfit(f"{place}: {first['msg']}", MAKE_VALID) from None
+            names = [str(step) for each in error.errors() for step in each["loc"]]
+            raise InvalidModel(f"{place}: {first['msg']}", names) from None
         if unset:
-            is_only_outermost = len(unset) == 1 and "" in unset
-            for path, inner in [("", model)] if is_only_outermost else _models_in(model, "", []):
-                inner.__pydantic_fields_set__.difference_update(unset.get(path, ()))
+            mark_unset(model, unset)
         return model
 
     return read_model
+
+
+def mark_unset(model: Any, unset: dict[str, list[str]]) -> None:
+    """Make the fields unset that are listed under the paths of their models."""
+    is_only_outermost = len(unset) == 1 and "" in unset
+    for path, inner in [("", model)] if is_only_outermost else models_in(model, "", []):
+        inner.__pydantic_fields_set__.difference_update(unset.get(path, ()))
 
 
 @cached_by_class
@@ -93,7 +107,7 @@ def _entries(value: Any) -> Iterable[tuple[Any, Any]]:
     return value.items() if isinstance(value, dict) else enumerate(value)
 
 
-def _models_in(value: Any, path: str, found: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
+def models_in(value: Any, path: str, found: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
     """Add the models in a value to `found`, with their paths, and return it."""
     if is_model(type(value)):
         found.append((path, value))
@@ -102,7 +116,7 @@ def _models_in(value: Any, path: str, found: list[tuple[str, Any]]) -> list[tupl
             return found
     for key, item in _entries(value):
         if _may_hold_model(type(item)):
-            _models_in(item, f"{path}/{key}", found)
+            models_in(item, f"{path}/{key}", found)
     return found
 
 

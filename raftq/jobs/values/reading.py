@@ -27,9 +27,10 @@ from raftq.jobs.values.kinds import (
     kind_of,
     time_class_behind,
 )
-from raftq.jobs.values.models import model_reader
+from raftq.jobs.values.models import InvalidModel, model_reader
 from raftq.jobs.values.refusals import Misfit
 from raftq.jobs.values.texts import parser_of
+from raftq.jobs.values.unvalidated import constructed, with_computed_defaults
 from raftq.jobs.values.writing import FormChecker, write
 
 _COLLECTIONS: Final[dict[Any, type]] = {
@@ -53,12 +54,23 @@ def read(data: Any, *hints: Hint, is_extended: bool = False) -> Any:
     Raises:
         Exception: It does not fit. The application's constructors and validators can raise anything.
     """
-    return _one_of(_readers(hints), data, _Pass(is_extended=is_extended))
+    state = _Pass(is_extended=is_extended, accepts_defaults=is_extended)
+    return _one_of(_readers(hints), data, state)
 
 
-def read_translated(data: Any, *hints: Hint, is_extended: bool) -> Any:
+def read_translated(data: Any, *hints: Hint, is_extended: bool, accepts_defaults: bool) -> Any:
     """As `read`, for JSON that may hold directions."""
-    return _one_of(_readers(hints), data, _Pass(is_extended=is_extended, has_directions=True))
+    state = _Pass(is_extended=is_extended, accepts_defaults=accepts_defaults, has_directions=True)
+    return _one_of(_readers(hints), data, state)
+
+
+def read_unvalidated(data: Any, *hints: Hint, is_extended: bool) -> Any:
+    """As `read`, but a model that its class refuses is built without its validators."""
+    state = _Pass(is_extended=is_extended, accepts_invalid=True)
+    value = _one_of(_readers(hints), data, state)
+    if not state.is_form_of(value, data):
+        raise Misfit("only its validators can build it")
+    return value
 
 
 @dataclasses.dataclass(kw_only=True)
@@ -67,11 +79,21 @@ class _Pass:
 
     is_extended: bool
     has_directions: bool = False
+    accepts_defaults: bool = False
+    """A model keeps a computed default that it would refuse."""
+    accepts_invalid: bool = False
+    """A model that refuses its JSON is built without its validators."""
+    checks_zones: bool = True
     tried: dict[tuple[int, "_Reader"], tuple[Any, Any, Exception | None]] = dataclasses.field(
         default_factory=dict
     )
     """What a member of a union has made of a part of the JSON: that part, and a value or an error.
     Without it, each level of a recursive union would double the time."""
+
+    def read_in_model(self, data: Any, hint: Hint) -> Any:
+        """Read a field of a model by its type alone. There, either format can have paths and URLs."""
+        state = dataclasses.replace(self, is_extended=True, checks_zones=False, tried={})
+        return _one_of([_reader(hint)], data, state)
 
     def is_form_of(self, value: Any, data: Any) -> bool:
         return any(checker.is_written_as(value, data) for checker in self._checkers)
@@ -131,7 +153,7 @@ def _compile(hint: Hint) -> _Function:
     if issubclass(cls, WRITTEN_AS_TEXT):
         return _text(cls)
     if is_path_or_url(cls) or time_class_behind(cls):
-        return partial(_extended_text, _text(cls))
+        return _extended_text(cls)
     return _compile_composite(hint)
 
 
@@ -198,6 +220,10 @@ def _one_of(members: list[_Reader], data: Any, state: _Pass) -> Any:
         raise errors[0]
     if len(values) == 1:
         return values[0]
+    if state.accepts_invalid:
+        classes = {type(value) for value in values if state.is_form_of(value, data)}
+        if sum(map(is_model, classes)) > 1:
+            raise Misfit("only their validators tell the members of its union apart")
     return max(values, key=lambda value: (state.is_form_of(value, data), kind_of(value) != PLAIN))
 
 
@@ -244,20 +270,39 @@ def _text(cls: type) -> _Function:
     return read_text
 
 
-def _extended_text(read_text: _Function, data: Any, state: _Pass) -> Any:
-    if type(data) is Chosen:
-        return _chosen(data, state)
-    return read_text(data, state) if state.is_extended else data
+def _extended_text(cls: type) -> _Function:
+    checked = _text(cls)
+    unchecked = _text(time_class_behind(cls) or cls)
+
+    def read_extended(data: Any, state: _Pass) -> Any:
+        if type(data) is Chosen:
+            return _chosen(data, state)
+        if not state.is_extended:
+            return data
+        return checked(data, state) if state.checks_zones else unchecked(data, state)
+
+    return read_extended
 
 
 def _model(cls: type) -> _Function:
     from_json = model_reader(cls, is_json=True)
     from_values = model_reader(cls, is_json=False)
 
-    def read_model(data: Any, state: _Pass) -> Any:
+    def validate(data: Any, state: _Pass) -> Any:
         if state.has_directions and (followed := _follow_directions(data, state)) != data:
             return from_values(followed)
         return None if data is None else from_json(data)
+
+    def read_model(data: Any, state: _Pass) -> Any:
+        try:
+            return validate(data, state)
+        except Exception as error:  # pydantic passes on most errors of a validator as they are.
+            if state.accepts_invalid:
+                return constructed(cls, data, state.read_in_model)
+            if state.accepts_defaults and isinstance(error, InvalidModel):
+                validate_rest = partial(validate, state=state)
+                return with_computed_defaults(data, error, validate_rest, state.read_in_model)
+            raise
 
     return read_model
 

@@ -23,6 +23,9 @@ TELL_APART: Final = (
 CONVERT: Final = "Convert it to a dataclass, a model or plain JSON, or pass an object's id"
 FLATTEN: Final = "Pass a flatter value, without cycles"
 SEND_PLAIN: Final = "Plain JSON needs no annotation"
+UNDESCRIBED: Final = (
+    "its classes have changed, and max_message_bytes has left no room to describe the old ones"
+)
 
 
 class Misfit(TypeError, ValueError):

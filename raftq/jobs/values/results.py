@@ -10,12 +10,12 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raftq.jobs.values.comparing import check_same
-from raftq.jobs.values.hints import Hint
+from raftq.jobs.values.hints import ANY, Hint
 from raftq.jobs.values.kinds import PLAIN, TYPED, kind_of
 from raftq.jobs.values.reading import read
-from raftq.jobs.values.refusals import Misfit
+from raftq.jobs.values.refusals import UNDESCRIBED, Misfit
 from raftq.jobs.values.sent_shapes import shape_to_send
-from raftq.jobs.values.shapes import Shape
+from raftq.jobs.values.shapes import Shape, local_shape
 from raftq.jobs.values.translating import is_unchanged, read_changed
 from raftq.jobs.values.writing import write
 
@@ -77,6 +77,11 @@ def write_result(value: Any, hint: Hint) -> WrittenResult:
 def read_result(data: Any, shape: dict[str, Any] | None, hint: Hint) -> Any:
     """The value of a typed result. One of release 0.7.0 has no shape. Raises: Exception if it does not fit."""
     if shape is None:
+        return read(data, hint)
+    if shape.keys() == {"digest"}:
+        is_same = shape["digest"] == local_shape([hint], is_extended=False).shape.digest
+        if not is_same and hint != ANY:
+            raise Misfit(UNDESCRIBED)
         return read(data, hint)
     sent = msgspec.convert(shape, Shape)
     if is_unchanged(sent, [hint]):

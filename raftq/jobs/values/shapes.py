@@ -175,6 +175,7 @@ class LocalShape:
             return _enum(cls, cls.__members__.values())
         if is_model(cls) and not any(map(is_model, cls.__bases__)):
             return Node("other", cls.__name__)  # `BaseModel` itself cannot be inspected.
+        self._constraints += model_classes.constraints_of(cls)
         if is_model(cls):
             return self._model(cls)
         if (
@@ -201,7 +202,6 @@ class LocalShape:
     def _model(self, cls: Any) -> Node:
         fields = {}
         for name, field in model_classes.declared_fields(cls).items():
-            self._constraints.append([field.is_required(), *model_classes.constraints_of(field)])
             if not field.exclude:
                 hint = Hint(field.annotation, cls)
                 fields[model_classes.json_key(cls, name)] = self._add(hint, is_in_model=True)

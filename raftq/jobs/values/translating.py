@@ -8,10 +8,11 @@ Rules:
 4. The sender of a remote task has never seen the annotation, so its types are no promise. Rule 2 does not apply.
 """
 
+import sys
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from itertools import chain, repeat
-from typing import Any, Final
+from typing import Any
 
 from raftq.jobs.values.comparing import check_no_field_dropped
 from raftq.jobs.values.directions import ByName, Chosen, ParsedKey
@@ -41,13 +42,6 @@ from raftq.jobs.values.shapes import (
 )
 from raftq.jobs.values.writing import key_text, write_all_fields
 
-_EQUAL_AS: Final[dict[type, set[str]]] = {
-    str: {"str"},
-    bool: {"bool"},
-    int: {"int", "float", "Decimal"},
-    float: {"float"},
-}
-
 
 class _FieldMisfit(Misfit):
     """A misfit that already names its field."""
@@ -65,7 +59,12 @@ def read_changed(data: Any, sent: Shape, hints: Sequence[Hint], *, is_result: bo
     translated = translation.translate(data, sent.root, own.shape.root, Position())
     # Text inside a remote sender's value stays text under `Path`, as it does in the basic format.
     is_extended = sent.is_extended or not sent.is_inferred or "str" not in sent.reachable(sent.root)
-    value = read_translated(translated, *telling_hints(hints), is_extended=is_extended)
+    value = read_translated(
+        translated,
+        *telling_hints(hints),
+        is_extended=is_extended,
+        accepts_defaults=sent.is_extended,
+    )
     if sent.is_inferred:  # The translation has passed over its parts without names.
         check_no_field_dropped(translated, write_all_fields(value))
     return value
@@ -285,13 +284,14 @@ class _Translation:
             return data  # Without an annotation, a result has kept the text of any typed value.
         if sent.kind == UNREAD and own.kind in {"PurePath", "URL", "datetime", "date"}:
             return data if position.is_in_own_model else Chosen(data, (ANY,))
-        if sent.kind in PLAIN_LEAVES:
-            if (
-                own.kind == UNTYPED
-                or own.kind in _EQUAL_AS.get(type(data), ())
-                or data in own.choices
-            ):
+        if sent.kind in PLAIN_LEAVES and own.kind == UNTYPED:
+            return data
+        is_text_member = isinstance(data, str) and data in sent.members.values()
+        if sent.kind in PLAIN_LEAVES or is_text_member:
+            if _stays_equal(data, own):
                 return data
+            if own.kind == "int" and isinstance(data, float) and data.is_integer():
+                return int(data)
             if own.kind == "Literal":
                 raise Misfit("the Literal has no such value")
         raise Misfit(f"it was sent as {sent.label}, and is now {own.label}")
@@ -385,6 +385,15 @@ class _Translation:
             inner = position.at_key(old, self._sent.node(sent_key), new, self._own.node(own_key))
             entries[key] = self.translate(item, sent_item, own_item, inner)
         return entries
+
+
+def _stays_equal(data: Any, own: Node) -> bool:
+    """Whether this type holds the plain value. Text says which member of an enum it is, and a number does not."""
+    if own.kind == "enum":
+        return isinstance(data, str) and data in own.members.values()
+    if type(data) is int and own.kind in {"float", "Decimal"}:
+        return own.kind == "Decimal" or abs(data) <= 2**sys.float_info.mant_dig
+    return (type(data) in JSON_SCALARS and own.kind == type(data).__name__) or data in own.choices
 
 
 def _are_both(kinds: frozenset[str], sent: Node, own: Node) -> bool:
