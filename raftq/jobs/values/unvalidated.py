@@ -88,5 +88,5 @@ def _list_adapter(cls: Any, name: str) -> Any:
     """Return the validator for a list of the field's type. One for a bare model would take no config."""
     from pydantic import TypeAdapter  # noqa: PLC0415 - it comes with the model.
 
-    annotation = declared_fields(cls)[name].annotation
-    return TypeAdapter(GenericAlias(list, annotation), config=cls.model_config)
+    list_type: Any = GenericAlias(list, declared_fields(cls)[name].annotation)
+    return TypeAdapter(list_type, config=cls.model_config)
