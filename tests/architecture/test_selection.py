@@ -77,7 +77,6 @@ def test_every_line_of_the_list_selects_a_test():
     ("options", "passed"),
     [
         ("--quick", "cheap new[1] listed"),
-        ("-m soak --scenarios", "matrix[b-1]"),
         ("--default -n 1", "cheap cluster new[1] listed"),
         ("--quick tests/test_a.py tests/test_c.py", "cheap costly served new[1] unlisted"),
         ("--all", "cheap costly served cluster new[1] listed unlisted"),
@@ -96,6 +95,12 @@ def test_a_run_collects_only_what_is_listed(tmp_path, options, passed):
     assert re.findall(r"PASSED .*::test_(\S+)", output) == passed.split()
     assert (tmp_path / "imported").exists() == ("unlisted" in passed)
     assert f"{len(passed.split())} passed" in output.splitlines()[-1]
+
+
+def test_the_scenarios_are_the_tests_that_have_only_soak_cases(tmp_path):
+    write_project(tmp_path, {"test_a.py": SAMPLE}, {})
+    output = run_pytest(tmp_path, "-rp", "-m", "soak", "--scenarios")
+    assert re.findall(r"PASSED .*::test_(\S+)", output) == ["matrix[b-1]"]
 
 
 def test_a_sample_takes_each_function_before_a_second_case(tmp_path):
