@@ -32,7 +32,6 @@ from raftq.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, ProducerId
 from raftq.limits import MAX_ACK_RANGES, MAX_CURSORS, MAX_PRODUCERS, MAX_SUBSCRIBE_RANGES
 from raftq.machine import Applied, Meta
 from raftq.queue.administration import filter_rules
-from raftq.queue.administration.join_room import room_to_join
 from raftq.queue.administration.reconfigure import apply_to_backlog
 from raftq.queue.commands.core import (
     EARLIEST,
@@ -74,6 +73,7 @@ from raftq.queue.state import sweeps
 from raftq.queue.state.dead_letters import DeadSpan
 from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.state.group import DELETED_QUEUES, State
+from raftq.queue.state.join_room import room_to_join
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import EPOCH_MAX
 from raftq.queue.state.subscription import Subscription

@@ -54,7 +54,6 @@ from raftq.limits import (
 )
 from raftq.machine import Admitted, DuplicateOf, Later, Verdict
 from raftq.queue import feature_level
-from raftq.queue.administration.join_room import room_to_join
 from raftq.queue.commands import move
 from raftq.queue.commands.activate import ActivateLevel
 from raftq.queue.commands.commit import Commit, with_stamps
@@ -91,6 +90,7 @@ from raftq.queue.producing.publish import check_batch, message_sizes
 from raftq.queue.producing.state_budget import StateBudget
 from raftq.queue.replies import Published, no_partition
 from raftq.queue.state.group import State
+from raftq.queue.state.join_room import room_to_join
 from raftq.queue.state.key_versions import KeyVersions
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import (
