@@ -81,10 +81,11 @@ class KeyFifos:
         return stored
 
     def firsts(self, keys: list[int]) -> list[tuple[int, int]]:
-        """The key and `first` of each of `keys` that has a FIFO, in any order."""
+        """The key and `first` of each of `keys` that has a FIFO."""
+        loose = self._loose
         if not self._stored.starts.size:
-            return [(key, self._loose[key][0].start) for key in self._loose.keys() & keys]
-        found = [(key, self.first(key)) for key in set(keys)]
+            return [(key, loose[key][0].start) for key in dict.fromkeys(keys) if key in loose]
+        found = [(key, self.first(key)) for key in dict.fromkeys(keys)]
         return [(key, first) for key, first in found if first is not None]
 
     def keys_among(self, keys: list[int]) -> set[int]:
@@ -92,7 +93,7 @@ class KeyFifos:
         found = self._loose.keys() & keys if self._loose else set()
         starts = self._stored.starts
         if starts.size:
-            found.update([key for key in set(keys) if starts.first(key) is not None])
+            found.update([key for key in dict.fromkeys(keys) if starts.first(key) is not None])
         return found
 
     def lowest(self) -> int | None:

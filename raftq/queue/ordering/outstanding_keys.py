@@ -27,7 +27,7 @@ class OutstandingKeys:
     def among(self, keys: list[int]) -> set[int]:
         """Those of `keys` that it has."""
         if self.indexed.size:
-            return set(filter(self.has, set(keys)))
+            return set(filter(self.has, dict.fromkeys(keys)))
         return self._counts.keys() & keys if self._counts else set()
 
     def add(self, keys: list[int], offsets: Iterable[int]) -> None:
