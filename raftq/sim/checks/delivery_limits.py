@@ -7,6 +7,7 @@ Rules
 3. No window of log time holds more deliveries than a rate allows. Only a change of that rate starts afresh.
 4. A fair queue serves no key while another with fewer messages in flight could be served.
 5. If the limits allow a message before the group's next timer, the state machine has one ready.
+   Below `FULL_KEY_SCANS`, a full window excuses it.
 
 The model cannot always know whether a delivery has timed out or a message has expired. So rules 2 and
 4 count in the state machine's favour, and rules 4 and 5 consider only messages that are certainly ready.
@@ -16,10 +17,13 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from raftq import levels
 from raftq.queue.config import BY_ARRIVAL, BY_KEY, BY_TIME, REJECT, QueueConfig
 from raftq.queue.consuming.fairness import CONVERTED_BACK
 from raftq.queue.machine import QueueMachine
+from raftq.queue.ordering.per_key import PerKeyQueue
 from raftq.sim.checks.allowances import DeliveryAllowance, RateLimit, Windows, allowances
+from raftq.sim.checks.free_messages import has_certainly_got
 from raftq.sim.checks.partition_model import NEVER, PartitionKey, PartitionModel, Subscription
 from raftq.sim.checks.replication import ViolationError
 
@@ -163,7 +167,7 @@ class LimitModel:
         config, messages = partition.config, subscription.messages
         may_drop = config.overflow != REJECT or config.retain_seconds_us or config.retain_bytes
         is_special = config.ordering == BY_TIME or config.is_sqs_fifo
-        if may_drop or is_special or subscription.expires or not self._is_listed:
+        if may_drop or is_special or subscription.may_be_deleted or not self._is_listed:
             return
         offsets = self._unsettled(usage)
         blocked = {self._key(each) for each in offsets if each in messages}
@@ -172,7 +176,8 @@ class LimitModel:
                 continue
             is_first = config.ordering == BY_ARRIVAL or self._key(offset) not in blocked
             blocked.add(self._key(offset))
-            if is_first and partition.is_certainly_ready(offset, now):
+            is_present = has_certainly_got(partition, subscription, offset)
+            if is_first and is_present and partition.is_certainly_ready(offset, now):
                 yield offset
 
     def _eligible(self, usage: _Usage, *, now: int, tokens_at: int) -> Iterator[tuple[int, int]]:
@@ -248,7 +253,8 @@ class LimitModel:
     def after_entry(self, machine: QueueMachine, now: int, *, next_timer: int | None) -> None:
         """Check rule 5. Raises: ViolationError."""
         self._latest = max(self._latest, now)
-        if next_timer is not None and next_timer <= now:
+        # The next step of a sweep is due a microsecond after the last.
+        if next_timer is not None and next_timer <= now + 1:
             return
         self._is_listed = True
         if not self._is_limited:
@@ -259,6 +265,7 @@ class LimitModel:
                 number in machine.ready_in(queue, name)
                 or self._in_flight(usage, certain=False).total() >= self._allowed.whole.in_flight
                 or (usage.indebted is not None and not usage.indebted.has_room(until))
+                or _has_full_window(machine, self._where, name)
             ):
                 continue
             for offset, _ in self._eligible(usage, now=now, tokens_at=until):
@@ -266,6 +273,15 @@ class LimitModel:
                     f"{self._where}: the limits allow offset {offset} of {name}, but nothing is "
                     "ready and no timer will wake it"
                 )
+
+
+def _has_full_window(machine: QueueMachine, where: PartitionKey, name: str) -> bool:
+    """Whether the subscription has stalled as the older feature levels require."""
+    state = machine.partition_state(*where)
+    if levels.FULL_KEY_SCANS.at(machine.level) or state is None or name not in state.subscriptions:
+        return False
+    ready_queue = state.subscriptions[name].ready_queue
+    return isinstance(ready_queue, PerKeyQueue) and ready_queue.is_window_full
 
 
 def _is_by_key(config: QueueConfig) -> bool:

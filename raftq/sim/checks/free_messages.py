@@ -53,18 +53,19 @@ def _may_be_outstanding(partition: PartitionModel, subscription: Subscription, o
 
 def _is_ready(partition: PartitionModel, subscription: Subscription, offset: int, now: int) -> bool:
     """Whether the message is certainly in the subscription, and due."""
-    if offset < subscription.inherited_end and not _was_inherited(partition, offset):
-        return False
     return (
         offset >= partition.trimmed
+        and has_certainly_got(partition, subscription, offset)
         and partition.is_certainly_ready(offset, now)
         and not _may_be_outstanding(partition, subscription, offset)
         and not partition.may_end_unsettled(subscription, offset)
     )
 
 
-def _was_inherited(partition: PartitionModel, offset: int) -> bool:
-    """Whether a later subscription has certainly got the message, because the default one has yet to finish it."""
+def has_certainly_got(partition: PartitionModel, subscription: Subscription, offset: int) -> bool:
+    """Whether the message is newer than the subscription, or the default one has yet to finish it."""
+    if offset >= subscription.inherited_end:
+        return True
     default = partition.subscriptions.get(DEFAULT_SUBSCRIPTION)
     if default is None or default.inherited_end or offset in partition.redriven:
         return False
