@@ -112,6 +112,16 @@ def test_an_urgent_message_does_not_carry_its_key_past_other_urgent_ones():
     assert offsets(*Client(world).take(2).ranges) == [0, 3]
 
 
+@pytest.mark.parametrize("kind", ["key", "key-priorities", "sqs-fifo"])
+def test_a_redrive_gives_a_late_subscription_nothing_from_before_its_start(kind):
+    world = DeepWorld(kind, on_expiry="dead_letter")
+    world.send(5)
+    world.join("late", "latest")
+    dead_on_arrival = world.send(expire=lambda _: world.now - 1)
+    world.apply(sweep.encode_sweep(sweep.Sweep(QUEUE, 0, "late", request=1, action=sweep.REDRIVE)))
+    assert world.consume("late") == dead_on_arrival
+
+
 def test_a_small_send_needs_no_tick():
     world = ordered(priorities=2)
     world.publish(50, keys=distinct(50))

@@ -424,9 +424,9 @@ class PerKeyQueue:
     def _insert(self, span: Span) -> None:
         """Add messages anywhere in their FIFOs. The scan will find the unscanned part, which was never delivered."""
         self._unstage_if_reached(span.stop)
-        if self._traits.scan_budget is not None:
+        if self._traits.scan_budget is not None and self.last < span.stop:
             # A redriven message that was dead on arrival can be the newest, and no scan would reach it.
-            self.last = max(self.last, span.stop)
+            self._extend_unscanned(max(span.start, self.last), span.stop)
         past = (span.delivery_count, span.failures, span.history)
         for start, stop, key in self._runs(span.start, min(span.stop, self.first)):
             first = self._fifos.first(key)
@@ -445,8 +445,13 @@ class PerKeyQueue:
     def postpone(self, start: int, stop: int) -> None:
         if start < self.last:
             self._insert(Span(start, stop, 0, 0, ()))
-            return
+        else:
+            self._extend_unscanned(start, stop)
+
+    def _extend_unscanned(self, start: int, stop: int) -> None:
+        """Add messages that follow all others to the range that has not been scanned."""
         if self.first == self.last:
+            # Offsets before the subscription's start are not finished, so a scan would deliver them.
             self.first = start
         self.last = stop
 
