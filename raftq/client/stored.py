@@ -1,6 +1,6 @@
-"""Reads the one message at a position, without consuming it."""
+"""Reads messages by their positions, without consuming them."""
 
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftq.batch import Batch
 from raftq.client.client import BaseClient
@@ -11,6 +11,8 @@ from raftq.client.reading.absent import Absent
 from raftq.client.reading.partition import reader_target
 from raftq.client.reading.requests import QueueReads
 from raftq.ids import Offset, Partition
+
+_READ_BYTES: Final = 64 * 1024
 
 
 class StoredMessage(NamedTuple):
@@ -50,3 +52,51 @@ async def read_stored(
     identity = stored_batch(router.cluster, data, number, stored.base_offset)
     is_absent = offset in Absent.of_reply(reply, await reads.skipped(number)).offsets()
     return StoredMessage(message, receipt_at(partition, offset, identity), is_absent)
+
+
+class StoredBodies:
+    """Reads bodies, also of dropped duplicates, in a partition that the client has just sent to.
+
+    Its methods raise `RaftqError`.
+    """
+
+    def __init__(self, client: BaseClient[Any], queue: str, partition: int) -> None:
+        self._router = client._router  # noqa: SLF001 - a part of the client, outside its public API.
+        self._seconds = client.timeout
+        self._queue = queue
+        self._partition = Partition(partition)
+        self._last_batch: dict[int, bytes] = {}
+        """Its bodies by offset. A node sends a whole batch for each of its messages."""
+
+    async def at(self, offset: int) -> bytes | None:
+        """Return the body at this offset, if the log still has it."""
+        reads = await self._reads()
+        if offset not in self._last_batch:
+            reply = await reads.raw_read(self._partition, Offset(offset), max_bytes=1)
+            for stored in reply.batches[:1]:
+                self._last_batch = dict(enumerate(Batch(stored.data).bodies(), stored.base_offset))
+        body = self._last_batch.get(offset)
+        decrypt = await reads.opener()
+        return body if body is None or decrypt is None else decrypt(body)
+
+    async def latest_of_key(self, key: bytes, *, after: int, among: int) -> list[bytes]:
+        """Return the key's bodies `among` this many of the latest messages, if they are `after` this offset."""
+        reads = await self._reads()
+        held = await reads.held(self._partition)
+        start = max(after + 1, held.start, held.stop - among)
+        if start >= held.stop:
+            return []
+        reply = await reads.raw_read(self._partition, Offset(start), max_bytes=_READ_BYTES)
+        bodies = []
+        for stored in reply.batches:
+            batch = Batch(stored.data)
+            first = max(start - stored.base_offset, 0)
+            for position, found in enumerate(batch.keys(first), first):
+                if found == key:
+                    bodies += batch.bodies(position, position + 1)
+        decrypt = await reads.opener()
+        return bodies if decrypt is None else list(map(decrypt, bodies))
+
+    async def _reads(self) -> QueueReads:
+        info = await self._router.queue(self._queue, self._seconds)
+        return QueueReads(self._router, info, self._seconds)

@@ -38,7 +38,7 @@ from raftq.jobs.definitions import Registry
 from raftq.jobs.job import Result
 from raftq.jobs.on_failure import check_failure_size
 from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, latest_outcome, success_of_copy
-from raftq.jobs.renumbering import is_false_duplicate, numbered_members, with_named_id
+from raftq.jobs.renumbering import Originals, may_be_false_duplicate, with_named_id
 from raftq.jobs.sizes import check_call_size
 from raftq.jobs.unique import Sent, UniqueSender
 
@@ -240,34 +240,25 @@ class ClusterJobs:
         await self._prepare(outgoing)
         if outgoing.unique is not None:
             return await self._unique.send(outgoing)
-        return await self._resend_if_renumbered(Sent(outgoing, await self._queues.send(outgoing)))
-
-    async def _resend_if_renumbered(self, sent: Sent) -> Sent:
-        """Send a false duplicate again. One whose original cannot be read stays a duplicate."""
-        outgoing, receipt = sent
-        if not receipt.duplicate or outgoing.unique or not numbered_members(outgoing.call):
-            return sent
-        queue = self._settings.queue(outgoing.queue_name)
-        original = None
-        with suppress(AccessDenied, MalformedTask):
-            stored = await read_stored(
-                self._client, queue, partition=receipt.partition, offset=receipt.offset
-            )
-            original = None if stored is None else decode(stored.message.body)
-        if original is None or not is_false_duplicate(outgoing.call, original, self._tasks):
+        sent = Sent(outgoing, await self._queues.send(outgoing))
+        if not may_be_false_duplicate(sent) or not await self._originals().differ_from(sent):
             return sent
         outgoing = with_named_id(outgoing)
         return Sent(outgoing, await self._queues.send(outgoing))
 
+    def _originals(self) -> Originals:
+        return Originals(self._client, self._settings, self._tasks)
+
     async def send_many(self, calls: Sequence[Outgoing]) -> list[ClusterJob | RaftqError]:
-        results = await BulkSend(calls, self._queues, self._unique, self._prepare).run()
-        for position, result in enumerate(results):
-            if isinstance(result, Sent) and result.receipt.duplicate:
-                try:
-                    results[position] = await self._resend_if_renumbered(result)
-                except RaftqError as error:
-                    results[position] = error
+        results = await self._send_all(calls)
+        positions, errors = await self._originals().false_duplicates(results)
+        resent = await self._send_all([with_named_id(calls[each]) for each in positions])
+        for position, result in [*zip(positions, resent, strict=True), *errors.items()]:
+            results[position] = result
         return [self._track_sent(each) if isinstance(each, Sent) else each for each in results]
+
+    async def _send_all(self, calls: Sequence[Outgoing]) -> list[Sent | RaftqError]:
+        return await BulkSend(calls, self._queues, self._unique, self._prepare).run()
 
     async def _prepare(self, outgoing: Outgoing) -> None:
         queue_name = outgoing.queue_name

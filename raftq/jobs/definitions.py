@@ -176,7 +176,7 @@ class Registry:
         self._senders: dict[tuple[str, str], Definition] = {}
         """By queue and name: remote tasks, and those that `using` sends to another queue."""
         self._given_keys: set[tuple[str, str]] = set()
-        """The queue and name of each task to which `using` has given a key."""
+        """The queue and name of each task to which `using` or another process has given a key."""
 
     def __iter__(self) -> Iterator[Definition]:
         return iter(list(self._tasks.values()))  # Another thread may be importing a module.
@@ -195,9 +195,9 @@ class Registry:
         """Note that the queue gets calls of the task, so that it is created to suit them."""
         self._senders[queue_name, task.name] = task
 
-    def add_given_key(self, task: Definition, queue_name: str) -> None:
-        """Note that the queue gets calls of the task with keys that it does not declare."""
-        self._given_keys.add((queue_name, task.name))
+    def add_given_key(self, name: str, queue_name: str) -> None:
+        """Note that the queue gets calls of this task with keys that are not declared here."""
+        self._given_keys.add((queue_name, name))
 
     def others_with_keys(self, queue_name: str, name: str) -> list[str]:
         """Return the names of the queue's other tasks whose jobs can have keys."""

@@ -5,15 +5,21 @@ can get the id of another member's job. The stored call shows that, because it h
 """
 
 import hashlib
+from collections.abc import Sequence
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
-from raftq.calls.format import Call, encode
-from raftq.errors import InvalidArgument, InvalidCall
+from raftq.calls.format import Call, MalformedTask, decode, encode
+from raftq.client.client import BaseClient
+from raftq.client.stored import StoredBodies
+from raftq.errors import AccessDenied, InvalidArgument, InvalidCall, RaftqError
 from raftq.jobs.core.queues import Outgoing
+from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Registry
+from raftq.jobs.unique import Sent
 from raftq.jobs.values.shapes import Shape
 
 
@@ -28,10 +34,85 @@ def numbered_members(call: Call) -> dict[tuple[str, int], str]:
     return names
 
 
+def _is_renumbered(old: dict[tuple[str, int], str], new: dict[tuple[str, int], str]) -> bool:
+    """Whether a number has another name now. An enum that is gone may be any of the added ones."""
+    kept = {enum for enum, _ in old} & {enum for enum, _ in new}
+    old_names, new_names = _names_by_number(old, kept), _names_by_number(new, kept)
+    return any(old_names.get(number, names) != names for number, names in new_names.items())
+
+
+def _names_by_number(
+    members: dict[tuple[str, int], str], kept: set[str]
+) -> dict[tuple[str, int], set[str]]:
+    """Group the names as if the enums outside `kept` were one."""
+    names: dict[tuple[str, int], set[str]] = {}
+    for (enum, number), name in members.items():
+        names.setdefault((enum if enum in kept else "", number), set()).add(name)
+    return names
+
+
+def may_be_false_duplicate(sent: Sent) -> bool:
+    """Whether the call's own `dedup_id` has dropped it, and it has a numbered enum."""
+    outgoing, receipt = sent
+    if not receipt.duplicate or outgoing.unique or outgoing.call.dedup_id is None:
+        return False
+    return bool(numbered_members(outgoing.call))
+
+
+class Originals:
+    """Compares the duplicates of one send with their originals. One that is gone or forbidden counts as equal."""
+
+    def __init__(self, client: BaseClient[Any], settings: Settings, tasks: Registry) -> None:
+        self._client = client
+        self._settings = settings
+        self._tasks = tasks
+        self._bodies: dict[tuple[str, int], StoredBodies] = {}
+        self._forbidden: set[str] = set()
+
+    async def differ_from(self, sent: Sent) -> bool:
+        """Whether this duplicate is a false one. Raises: RaftqError."""
+        queue = self._settings.queue(sent.outgoing.queue_name)
+        if queue in self._forbidden:
+            return False
+        place = queue, sent.receipt.partition
+        if place not in self._bodies:
+            self._bodies[place] = StoredBodies(self._client, *place)
+        try:
+            body = await self._bodies[place].at(sent.receipt.offset)
+        except AccessDenied:
+            self._forbidden.add(queue)
+            return False
+        if body is not None:
+            with suppress(MalformedTask):
+                return is_false_duplicate(sent.outgoing.call, decode(body), self._tasks)
+        return False
+
+    async def false_duplicates(
+        self, results: Sequence[Sent | RaftqError]
+    ) -> tuple[list[int], dict[int, RaftqError]]:
+        """Return the positions of a batch's false duplicates, and the errors of those that stay unchecked.
+
+        It stops at the first error, because during an outage each read would wait for its own timeout.
+        """
+        suspects = {
+            position: each
+            for position, each in enumerate(results)
+            if isinstance(each, Sent) and may_be_false_duplicate(each)
+        }
+        in_log_order = sorted(suspects, key=lambda position: suspects[position].receipt.offset)
+        found: list[int] = []
+        for checked, position in enumerate(in_log_order):
+            try:
+                if await self.differ_from(suspects[position]):
+                    found.append(position)
+            except RaftqError as error:
+                return sorted(found), dict.fromkeys(in_log_order[checked:], error)
+        return sorted(found), {}
+
+
 def is_false_duplicate(call: Call, original: Call, tasks: Registry) -> bool:
     """Whether the original may get another id from the code that has made the call."""
-    old_names = numbered_members(original)
-    if all(old_names.get(number, name) == name for number, name in numbered_members(call).items()):
+    if not _is_renumbered(numbered_members(original), numbered_members(call)):
         return False
     task = tasks.get(original.task)
     if task is not None:

@@ -134,7 +134,7 @@ class Task(Generic[Arguments, Result]):
             overrides = overrides._replace(queue=queue)
         if overrides.key is not None:
             queue_name = overrides.queue or self._definition.queue_name
-            self._tasks.add_given_key(self._definition, queue_name)
+            self._tasks.add_given_key(self._definition.name, queue_name)
         variant = type(self)(self._definition, self._tasks, self._backend)
         variant._overrides = overrides  # noqa: SLF001
         return variant
@@ -172,9 +172,8 @@ class Task(Generic[Arguments, Result]):
         key = overrides.key or task.key(task.options.key, args, kwargs)
         unique = task.unique_id(queue_name, args, kwargs)
         if unique is None and task.unique is not None and key is not None:
-            unique = (
-                call.id
-            )  # It matches no other call, but later ones of its key must not pass it.
+            # It matches no other call, but later ones of its key must not pass it.
+            unique = call.id
         return Outgoing(
             queue_name=queue_name,
             call=call,

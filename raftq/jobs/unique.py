@@ -15,6 +15,7 @@ Rules:
 5. A token notes its call's arguments and their types, and serves only while the task takes those.
    Otherwise a job from before a deploy, which no worker can run, would absorb the calls that fit.
 6. If one key can have several values, they share the key's tokens, which so show its newest job.
+7. A sender may not have imported the other tasks with keys, so it looks for them in the latest messages.
 """
 
 import secrets
@@ -24,12 +25,13 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftq.calls.format import encode, scoped_dedup_id
+from raftq.calls.format import MalformedTask, decode, encode, scoped_dedup_id
 from raftq.client.client import BaseClient
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus, QueueSummary
-from raftq.errors import Conflict, QueueNotFound
+from raftq.client.stored import StoredBodies
+from raftq.errors import AccessDenied, Conflict, QueueNotFound
 from raftq.failures import UNKNOWN_TASK
 from raftq.jobs.absorbing import (
     JOBS_COMPARED_MAX,
@@ -46,6 +48,9 @@ from raftq.jobs.tokens import History, Token, TokenLog, new_token
 
 _RACES_MAX: Final = 3
 """After losing this often to calls with other terms, a sender adds its token without a condition."""
+
+_LATEST_MESSAGES: Final = 32
+"""Rule 7 looks at this many of the partition's."""
 
 _BLOCKED_SHARE: Final = 0.9
 """In place of rule 4's half, for a job that an earlier one of its key may hold up for any time."""
@@ -90,6 +95,7 @@ class UniqueSender:
         self._queues = queues
         self._results = results
         self._tokens = TokenLog(client, results.name)
+        self._unreadable_queues: set[str] = set()
 
     def needs_token(self, outgoing: Outgoing, queue: QueueRules) -> bool:
         """Whether a waiting job may absorb the call. Any other call is sent as a plain one."""
@@ -121,7 +127,29 @@ class UniqueSender:
         sent = await self._join_or_create(request)
         if key is not None and not sent.receipt.duplicate:
             await self._retire_overtaken(request, sent)
+        elif key is not None:
+            await self._note_other_tasks(sent, key)
+            if not self.needs_token(outgoing, queue):
+                return Sent(outgoing, await self._queues.send(outgoing))
         return sent
+
+    async def _note_other_tasks(self, absorbed: Sent, key: bytes) -> None:
+        """Apply rule 7 to the jobs of the key that follow the one that has absorbed a call."""
+        outgoing, receipt = absorbed
+        queue = self._queues.settings.queue(outgoing.queue_name)
+        if queue in self._unreadable_queues:
+            return
+        stored = StoredBodies(self._client, queue, receipt.partition)
+        try:
+            bodies = await stored.latest_of_key(key, after=receipt.offset, among=_LATEST_MESSAGES)
+        except AccessDenied:
+            self._unreadable_queues.add(queue)
+            return
+        for body in bodies:
+            with suppress(MalformedTask):
+                name = decode(body).task
+                if name != outgoing.call.task:
+                    self._tasks.add_given_key(name, outgoing.queue_name)
 
     async def _join_or_create(self, request: _Request) -> Sent:
         history = await self._tokens.read(request.log_key, 1)

@@ -14,6 +14,7 @@ import time_machine
 
 from raftq.calls.format import decode
 from raftq.calls.ids import JobId
+from raftq.client.reading.requests import QueueReads
 from raftq.embedded.testing import ControlledCluster
 from raftq.jobs import Jobs
 from raftq.jobs.unique import UniqueSender
@@ -84,6 +85,18 @@ def test_no_call_passes_another_task_with_its_key(jobs, originals, rival, caplog
     assert caplog.text.count("a queue of its own") == 1
 
 
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_no_call_passes_a_task_that_only_another_sender_has(create, is_batch, caplog):
+    jobs = create()
+    total = declare(jobs, key="{account}", unique="{account}")
+    book = declare(create(), "book").using(key="7")
+    first = total.enqueue(7).id
+    assert send(jobs, [(total, 7)], is_batch=is_batch) == [first]
+    book.enqueue(7)
+    assert send(jobs, [(total, 7)], is_batch=is_batch) != [first]
+    assert "earlier job of book" in caplog.text
+
+
 def test_no_call_passes_another_value_with_its_key(jobs, originals):
     task = declare(jobs, key="{account}", unique="{part}")
     calls = [(7, 7), (7, 7), (7, 1), (7, 7), (8, 7), (7, 7), (7, None), (7, 7)]
@@ -150,6 +163,27 @@ def test_a_member_that_takes_over_a_number_is_no_duplicate(create, option, is_ba
 def test_a_member_that_keeps_its_number_keeps_its_id(create):
     first = enqueue_typed(create(), OldAction.CREATE, dedup_id="{value}")
     assert enqueue_typed(create(), NewAction.CREATE, dedup_id="{value}") == first
+
+
+def test_a_number_is_also_taken_over_in_a_renamed_enum(create):
+    same = enum.IntEnum("Step", "CREATE REMIND")
+    changed = enum.IntEnum("Step", "CREATE DELETE REMIND")
+    members = OldAction.REMIND, same.REMIND, changed.DELETE, changed.DELETE
+    ids = [enqueue_typed(create(), each, dedup_id="{value}") for each in members]
+    assert list(map(ids.index, ids)) == [0, 0, 2, 2]
+
+
+def test_a_repeated_batch_reads_its_originals_together(jobs):
+    @jobs.task(name="act", dedup_id="{number}-{action}")
+    def act(number: int, action: OldAction):
+        pass
+
+    calls = [(act, number, OldAction.REMIND) for number in range(100)]
+    ids = send(jobs, calls, is_batch=True)
+    read = QueueReads.raw_read
+    with patch.object(QueueReads, "raw_read", autospec=True, side_effect=read) as reads:
+        assert send(jobs, calls[::-1], is_batch=True) == ids[::-1]
+    assert 0 < reads.call_count < 10
 
 
 class Drawn(NamedTuple):
