@@ -196,14 +196,13 @@ class Administration:
         """
         reply = await self._call(ops.METADATA(queue=check_queue_name(name), fresh=True))
         queue = _summary(reply["queues"][0])
-        if (known := self._router.known(name)) and known.id != queue.id:
+        known = self._router.known(name)
+        size_limit = queue.config.get("max_message_bytes")
+        if known and known.id != queue.id:
             self._router.forget(name)
-        elif known and known.config.get("max_message_bytes") != queue.config.get(
-            "max_message_bytes"
-        ):
-            with suppress(
-                RaftqError
-            ):  # This client's producers must accept what the result allows.
+        elif known and known.config.get("max_message_bytes") != size_limit:
+            # This client's producers must accept what the result allows.
+            with suppress(RaftqError):
                 await self._router.queue(name, min(self._seconds, REFRESH_SECONDS), refresh=True)
         return queue
 
