@@ -80,7 +80,7 @@ def _adopt_ordered(
     if partition.traits.scan_budget is not None:
         # Millions may have been scanned, so only those with a past move one by one.
         spans = sorted(old.with_past())
-        first = max(subscription.start, partition.line.needed_from)
+        first = partition.line.skip_unneeded(subscription.start)
         _adopt_as_new(new, subscription, scheduled, first, partition.next_offset)
         for span in chain(spans, subscription.outstanding()):
             new.ready.new.take(span.start, span.stop)
