@@ -30,6 +30,9 @@ LOADED_BY_NAME = {
 }
 """Optional modules that are loaded through importlib, so their names appear as strings."""
 
+OF_THE_APPLICATION = {"pydantic", "pydantic_core"}
+"""These are imported only to read an application's own pydantic model, so it has installed them."""
+
 
 def modules_in(source):
     for node in ast.walk(ast.parse(source)):
@@ -51,7 +54,7 @@ def imported():
     return {
         module: {canonicalize_name(name) for name in providers.get(module, [module])}
         # Only type checkers import typing_extensions, and they bundle its stubs.
-        for module in modules - standard - {"raftq", "typing_extensions"}
+        for module in modules - standard - OF_THE_APPLICATION - {"raftq", "typing_extensions"}
     }
 
 
