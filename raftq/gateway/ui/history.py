@@ -9,7 +9,7 @@ from raftq.client.transport.url import parse_url
 from raftq.errors import AccessDenied, Busy, Timeout
 from raftq.gateway.settings import Settings
 from raftq.gateway.ui.forms import integer
-from raftq.gateway.ui.jobs import found_in_time
+from raftq.gateway.ui.job_lookup import found_in_time
 from raftq.gateway.ui.pages import queue_context
 from raftq.gateway.ui.visit import Context, Params, Visit
 from raftq.past.cluster import Cluster

@@ -1,33 +1,26 @@
-"""The Jobs page, the list of a task's jobs, the page of one job, and their buttons."""
+"""The Jobs page, the list of a task's jobs, and the page of one job."""
 
 import asyncio
-from collections.abc import Awaitable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from raftq.calls.census import Census, TaskCount
-from raftq.calls.finding import Story
-from raftq.calls.mending import ACTS_ON, Action, Mending
-from raftq.calls.resolving import find_job
-from raftq.calls.scan import Cursor, JobScan, Listing, Selection
+from raftq.calls.scan import Cursor, JobScan, Listing
 from raftq.calls.seen import RESULTS_LOG, STATES
 from raftq.client.administration.stats import QueueStats
 from raftq.client.browse import PAGE_BYTES
-from raftq.errors import InvalidArgument, JobNotFound, RaftqError
 from raftq.gateway.ui import pages
 from raftq.gateway.ui.forms import integer
-from raftq.gateway.ui.rendering import jobs_url
+from raftq.gateway.ui.job_actions import outcome_of
+from raftq.gateway.ui.job_lookup import find_story, selection_of
 from raftq.gateway.ui.visit import Context, Params, Visit
 from raftq.security.permissions import SYSTEM_QUEUES
 
 TASKS_SHOWN: Final = 200
 JOBS_PER_PAGE: Final = 50
-_FIND_SECONDS: Final = 10.0
 _LIST_SECONDS: Final = 3.0
 _LIVE_MESSAGES_MAX: Final = 2_000
 """A page that has read more does not refresh itself, which would keep the gateway busy."""
-
-_Found = TypeVar("_Found")
 
 
 async def overview(visit: Visit, params: Params) -> Context:
@@ -57,7 +50,7 @@ async def overview(visit: Visit, params: Params) -> Context:
     if any(each.unreadable or not each.examined.total() for each in gaps):
         partial_totals.update(STATES)  # Whole tasks may be missing.
     examined = sum(each.examined.total() for each in census.coverage.values())
-    return _outcome(params) | {
+    return outcome_of(params) | {
         "queue_name": name,
         "text": text,
         "states": STATES,
@@ -106,7 +99,7 @@ def _partial_states(census: Census, queue: QueueStats | None, hidden: set[str]) 
 
 
 async def listing(visit: Visit, params: Params) -> Context:
-    selection = _selection(params, STATES)
+    selection = selection_of(params, STATES)
     visit.require("receive", selection.queue)
     scan = JobScan(visit.client)
     legs = await scan.legs(selection.queue, selection.states)
@@ -115,7 +108,7 @@ async def listing(visit: Visit, params: Params) -> Context:
     with suppress(TimeoutError):
         async with asyncio.timeout(_LIST_SECONDS):
             await scan.fill(found, legs, selection, JOBS_PER_PAGE)
-    return _outcome(params) | {
+    return outcome_of(params) | {
         "queue_name": selection.queue,
         "task": selection.task,
         "state": params.get("state") or None,
@@ -127,65 +120,5 @@ async def listing(visit: Visit, params: Params) -> Context:
     }
 
 
-def _selection(params: Params, states: tuple[str, ...]) -> Selection:
-    state = params.get("state")
-    if state and state not in states:
-        raise InvalidArgument(f"state is one of {', '.join(states)}")
-    if not params.get("queue"):
-        raise InvalidArgument("give the queue of the jobs")
-    return Selection(params["queue"], params.get("task"), (state,) if state else states)
-
-
 async def job(visit: Visit, params: Params) -> Context:
-    return _outcome(params) | {"story": await _find(visit, params)}
-
-
-async def _find(visit: Visit, params: Params) -> Story:
-    return await found_in_time(
-        find_job(visit.client, params.get("id", ""), params.get("queue") or None)
-    )
-
-
-async def found_in_time(search: Awaitable[_Found]) -> _Found:
-    """Limit a search for an id without a position. Raises: JobNotFound."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_FIND_SECONDS):
-            return await search
-    raise JobNotFound(
-        f"the id was not found within {_FIND_SECONDS:g} s; `raftq job show` searches without a limit"
-    )
-
-
-async def change_one(action: Action, visit: Visit, params: Params) -> str:
-    story = await _find(visit, params)
-    mending = Mending(visit.client, action)
-    new_ids = await mending.change([story.seen] if story.seen else [])
-    job_id = next(iter(new_ids.values()), story.id)
-    return jobs_url("job", id=job_id, action=action, changed=mending.changed)
-
-
-async def change_all(action: Action, visit: Visit, params: Params) -> str:
-    """It takes as long as it must, because a limit of time would leave some jobs out."""
-    selection = _selection(params, ACTS_ON[action])
-    if selection.task is None:
-        raise InvalidArgument("give the task of the jobs")
-    visit.require("manage" if action == "retry" else "send", selection.queue)
-    mending = Mending(visit.client, action)
-    try:
-        await mending.change_all(selection)
-    except RaftqError as error:
-        if not mending.changed:
-            raise
-        raise RaftqError(f"stopped after {mending.changed} of the jobs: {error}") from error
-    return jobs_url(action=action, changed=mending.changed, missed=mending.missed or None)
-
-
-def _outcome(params: Params) -> Context:
-    """What the button that has led to this page has done."""
-    return {
-        "outcome": {
-            "is_retry": params.get("action") == "retry",
-            "changed": integer(params, "changed"),
-            "missed": integer(params, "missed"),
-        }
-    }
+    return outcome_of(params) | {"story": await find_story(visit, params)}

@@ -18,7 +18,7 @@ from raftq.gateway.sqs.message_ids import message_id, original_id
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui import dead_letters, matching, pages
 from raftq.gateway.ui.forms import integer
-from raftq.gateway.ui.jobs import found_in_time
+from raftq.gateway.ui.job_lookup import found_in_time
 from raftq.gateway.ui.queue_settings import type_of
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit

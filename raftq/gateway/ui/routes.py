@@ -36,7 +36,7 @@ from raftq.gateway.clients import Clients
 from raftq.gateway.memory import Budget, Claim, Memory, Owner, counted, overloaded
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError
-from raftq.gateway.ui import dead_letters, jobs, messages, pages, queue_forms, users
+from raftq.gateway.ui import dead_letters, job_actions, jobs, messages, pages, queue_forms, users
 from raftq.gateway.ui.forms import (
     CSRF_COOKIE,
     MAX_FORM_BYTES,
@@ -185,10 +185,10 @@ class Dashboard:
             f"{queue}/move": (dead_letters.start_move, f"{queue}/move"),
             f"{queue}/move/one": (dead_letters.move_one, f"{queue}/messages"),
             f"{queue}/move/cancel": (dead_letters.cancel_move, f"{queue}/move"),
-            "/jobs/retry": (partial(jobs.change_all, "retry"), "/jobs/list"),
-            "/jobs/cancel": (partial(jobs.change_all, "cancel"), "/jobs/list"),
-            "/jobs/job/retry": (partial(jobs.change_one, "retry"), "/jobs/job"),
-            "/jobs/job/cancel": (partial(jobs.change_one, "cancel"), "/jobs/job"),
+            "/jobs/retry": (partial(job_actions.change_all, "retry"), "/jobs/list"),
+            "/jobs/cancel": (partial(job_actions.change_all, "cancel"), "/jobs/list"),
+            "/jobs/job/retry": (partial(job_actions.change_one, "retry"), "/jobs/job"),
+            "/jobs/job/cancel": (partial(job_actions.change_one, "cancel"), "/jobs/job"),
             "/users": (users.create, "/users"),
             f"{user}/delete": (users.delete, user),
             f"{user}/grant": (users.grant, user),

@@ -1,0 +1,162 @@
+"""`raftq job retry` and `raftq job cancel`."""
+
+from typing import Annotated, Final
+
+import typer
+
+from raftq.calls.mending import ACTS_ON, Action, Mending
+from raftq.calls.resolving import find_job
+from raftq.calls.scan import Selection
+from raftq.calls.seen import WAITING
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    JsonOption,
+    ServerOptions,
+    choice,
+)
+from raftq.cli.framework.output import print_json, print_text, print_warning
+from raftq.cli.messages.job_options import (
+    DryRunOption,
+    IdsArgument,
+    QueueOption,
+    TaskOption,
+    suggest_task,
+)
+from raftq.client.client import AsyncClient
+from raftq.errors import RaftqError
+from raftq.plurals import counted
+
+_DONE: Final = {"retry": "retried", "cancel": "cancelled"}
+
+
+def retry(
+    ids: IdsArgument = None,
+    queue: QueueOption = None,
+    task: TaskOption = None,
+    dry_run: DryRunOption = False,
+    servers: ServerOptions = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Make dead jobs ready again, with all their attempts: those with these ids, or all of a queue or task.
+
+    ```
+    raftq job retry default:0:17:9f3c2a71d0b84e65a1c7f02e6b5d4398
+    raftq job retry --queue default --task shop.charge --dry-run
+    ```
+    """
+    selection = _selection(ids, queue, task, None, "retry")
+    _mend(servers, "retry", selection or ids or [], queue, dry_run=dry_run, as_json=as_json)
+
+
+def cancel(
+    ids: IdsArgument = None,
+    queue: QueueOption = None,
+    task: TaskOption = None,
+    state: Annotated[
+        str | None, typer.Option("--state", help="Only this state.", **choice(WAITING))
+    ] = None,
+    dry_run: DryRunOption = False,
+    servers: ServerOptions = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Cancel waiting jobs: those with these ids, or all of a task. Running jobs are not affected.
+
+    ```
+    raftq job cancel default:0:17:9f3c2a71d0b84e65a1c7f02e6b5d4398
+    raftq job cancel --queue default --task shop.charge --state retrying
+    ```
+    """
+    selection = _selection(ids, queue, task, state, "cancel")
+    if selection is not None and task is None and state is None:
+        # An empty list of ids from a script must not empty the queue.
+        raise typer.BadParameter(
+            "give --task or --state too; `raftq queue purge` discards all jobs"
+        )
+    _mend(servers, "cancel", selection or ids or [], queue, dry_run=dry_run, as_json=as_json)
+
+
+def _selection(
+    ids: list[str] | None, queue: str | None, task: str | None, state: str | None, action: Action
+) -> Selection | None:
+    """None if the jobs are named by ids. Raises: typer.BadParameter."""
+    if ids and task is None and state is None:
+        return None
+    if ids or queue is None:
+        raise typer.BadParameter("give either the ids of jobs, or --queue and --task")
+    return Selection(queue, task, (state,) if state else ACTS_ON[action])
+
+
+def _mend(
+    servers: ServerOptions,
+    action: Action,
+    chosen: Selection | list[str],
+    queue: str | None,
+    *,
+    dry_run: bool,
+    as_json: bool,
+) -> None:
+    skipped: dict[str, str] = {}
+    new_ids: dict[str, str] = {}
+
+    async def change_named(mending: Mending, texts: list[str]) -> None:
+        """All are found first, so that a wrong id changes nothing."""
+        jobs = {}
+        for text in texts:
+            story = await find_job(mending.client, text, queue)
+            if story.seen is not None and mending.applies_to(story.seen):
+                jobs[story.id] = story.seen
+            else:
+                skipped[story.id] = story.state
+        for old, new in (await mending.change(list(jobs.values()))).items():
+            new_ids[str(old)] = str(new)
+
+    async def change(client: AsyncClient) -> Mending:
+        mending = Mending(client, action, dry_run)
+        try:
+            if isinstance(chosen, Selection):
+                await mending.change_all(chosen)
+            else:
+                await change_named(mending, chosen)
+        except RaftqError:
+            if mending.changed:
+                print_warning(f"{_summary(mending)} before this error", as_json=as_json)
+            raise
+        return mending
+
+    mending = with_client(servers, change)
+    if isinstance(chosen, Selection):
+        suggest_task(chosen.task, mending.seen_tasks, as_json=as_json)
+    if as_json:
+        counts = {
+            _DONE[action]: mending.changed,
+            "missed": mending.missed,
+            "by_task": mending.by_task,
+        }
+        print_json({**counts, "skipped": skipped, "new_ids": new_ids, "dry_run": dry_run})
+    else:
+        _print_mending(mending, skipped, new_ids)
+
+
+def _print_mending(mending: Mending, skipped: dict[str, str], new_ids: dict[str, str]) -> None:
+    action = mending.action
+    print_text(_summary(mending))
+    if mending.missed:
+        print_text(f"left {counted(mending.missed, 'job')} that a worker or someone else had taken")
+    for job_id, state in skipped.items():
+        why = "its queue no longer has it" if state in ACTS_ON[action] else f"its state is {state}"
+        print_text(f"left {job_id}: {why}")
+    for old, new in new_ids.items():
+        print_text(f"{old} has left the dead-letter queue, and is now {new}")
+    if action == "retry" and not mending.changed:
+        print_text("only dead jobs are redriven; a retrying job runs again when its backoff ends")
+    if action == "cancel" and "dead" in skipped.values():
+        print_text(
+            "a dead job does not run again; `raftq dead purge` discards all those of a queue"
+        )
+
+
+def _summary(mending: Mending) -> str:
+    verb = f"would {mending.action}" if mending.dry_run else _DONE[mending.action]
+    tasks = f" of {', '.join(sorted(mending.by_task))}" if mending.by_task else ""
+    return f"{verb} {counted(mending.changed, 'job')}{tasks}"

@@ -1,0 +1,33 @@
+"""The arguments that the commands of `raftq job` share."""
+
+from difflib import get_close_matches
+from typing import Annotated, Final
+
+import typer
+
+from raftq.cli.framework.output import print_warning
+
+_SIMILARITY_MIN: Final = 0.9
+"""It is high, because the tasks of one module share much of their names."""
+
+IdsArgument = Annotated[
+    list[str] | None, typer.Argument(metavar="[ID]...", help="The jobs, as for `raftq job show`.")
+]
+QueueOption = Annotated[
+    str | None,
+    typer.Option("--queue", "-q", help="The queue's name, with the application's prefix."),
+]
+TaskOption = Annotated[
+    str | None, typer.Option("--task", help="Only this task, by its full name, like shop.charge.")
+]
+DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Count the jobs and change nothing.")]
+
+
+def suggest_task(task: str | None, seen_tasks: set[str], *, as_json: bool) -> None:
+    """Warn of a name that lacks its module or is misspelled, which would look like a task without jobs."""
+    if task is None or task in seen_tasks:
+        return
+    with_module = sorted(name for name in seen_tasks if name.endswith(f".{task}"))
+    if similar := with_module or get_close_matches(task, seen_tasks, cutoff=_SIMILARITY_MIN):
+        names = " or ".join(map(repr, similar))
+        print_warning(f"found no job of the task {task!r}; did you mean {names}?", as_json=as_json)

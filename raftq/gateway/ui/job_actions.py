@@ -1,0 +1,43 @@
+"""The buttons of the Jobs pages."""
+
+from raftq.calls.mending import ACTS_ON, Action, Mending
+from raftq.errors import InvalidArgument, RaftqError
+from raftq.gateway.ui.forms import integer
+from raftq.gateway.ui.job_lookup import find_story, selection_of
+from raftq.gateway.ui.rendering import jobs_url
+from raftq.gateway.ui.visit import Context, Params, Visit
+
+
+async def change_one(action: Action, visit: Visit, params: Params) -> str:
+    story = await find_story(visit, params)
+    mending = Mending(visit.client, action)
+    new_ids = await mending.change([story.seen] if story.seen else [])
+    job_id = next(iter(new_ids.values()), story.id)
+    return jobs_url("job", id=job_id, action=action, changed=mending.changed)
+
+
+async def change_all(action: Action, visit: Visit, params: Params) -> str:
+    """It takes as long as it must, because a limit of time would leave some jobs out."""
+    selection = selection_of(params, ACTS_ON[action])
+    if selection.task is None:
+        raise InvalidArgument("give the task of the jobs")
+    visit.require("manage" if action == "retry" else "send", selection.queue)
+    mending = Mending(visit.client, action)
+    try:
+        await mending.change_all(selection)
+    except RaftqError as error:
+        if not mending.changed:
+            raise
+        raise RaftqError(f"stopped after {mending.changed} of the jobs: {error}") from error
+    return jobs_url(action=action, changed=mending.changed, missed=mending.missed or None)
+
+
+def outcome_of(params: Params) -> Context:
+    """What the button that has led to this page has done."""
+    return {
+        "outcome": {
+            "is_retry": params.get("action") == "retry",
+            "changed": integer(params, "changed"),
+            "missed": integer(params, "missed"),
+        }
+    }

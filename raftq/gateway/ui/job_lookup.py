@@ -1,0 +1,40 @@
+"""Finds the job or the jobs that the parameters of a page name."""
+
+import asyncio
+from collections.abc import Awaitable
+from contextlib import suppress
+from typing import Final, TypeVar
+
+from raftq.calls.finding import Story
+from raftq.calls.resolving import find_job
+from raftq.calls.scan import Selection
+from raftq.errors import InvalidArgument, JobNotFound
+from raftq.gateway.ui.visit import Params, Visit
+
+_FIND_SECONDS: Final = 10.0
+_Found = TypeVar("_Found")
+
+
+def selection_of(params: Params, states: tuple[str, ...]) -> Selection:
+    state = params.get("state")
+    if state and state not in states:
+        raise InvalidArgument(f"state is one of {', '.join(states)}")
+    if not params.get("queue"):
+        raise InvalidArgument("give the queue of the jobs")
+    return Selection(params["queue"], params.get("task"), (state,) if state else states)
+
+
+async def find_story(visit: Visit, params: Params) -> Story:
+    return await found_in_time(
+        find_job(visit.client, params.get("id", ""), params.get("queue") or None)
+    )
+
+
+async def found_in_time(search: Awaitable[_Found]) -> _Found:
+    """Limit a search for an id without a position. Raises: JobNotFound."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_FIND_SECONDS):
+            return await search
+    raise JobNotFound(
+        f"the id was not found within {_FIND_SECONDS:g} s; `raftq job show` searches without a limit"
+    )
