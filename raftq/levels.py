@@ -203,5 +203,7 @@ SCATTERED_JOINS: Final = Rule(8, "subscribing to any scattered backlog")
 """Ordered, fair and bounded queues add a backlog in steps too. A subscription that needs it raises a group's log."""
 BULK_EXPIRY: Final = Rule(8, "expiring overdue messages in bulk")
 """Overdue messages expire together with their neighbours. Thousands of overdue expiries raise a group's log."""
+WAKES: Final = Rule(8, "running a job now")
+"""A scheduled message or a retry can be made ready early. Only a request that does so raises a group's log."""
 HOST_PLANNING: Final = Rule(8, "spreading replicas over hosts")
 """Every member's planner knows about hosts. Only the nodes' level counts, because the moves are ordinary ones."""

@@ -259,6 +259,8 @@ MAX_RECEIVE_BYTES = 8 * MIB
 """Bytes of messages in one receive. A single larger message is delivered alone."""
 MAX_ACK_RANGES = 10_000
 """Offset ranges in one ack, nack, extend or transaction."""
+MAX_WOKEN_MESSAGES = 128
+"""Messages in one request that ends their delay. `raftq job run` sends as many requests as it needs."""
 APPLY_BUDGET_MICROS = 15_000
 """Estimated time to apply a group's unapplied commands, at which further costly ones wait."""
 MAX_LEASES = 1_000

@@ -36,6 +36,7 @@ from raftq.queue.administration import (
     retention,
     sweeps,
     tick,
+    waking,
 )
 from raftq.queue.administration.idle_state import IdleScan
 from raftq.queue.administration.owners import Owners, claim, open_as
@@ -121,6 +122,7 @@ _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
     layout.REMOVE_MESSAGES: removal.remove_messages,
     layout.FORGET_KEYS: removal.forget_keys,
     layout.SET_ERASURE: removal.set_erasure,
+    layout.WAKE: waking.wake,
 }
 """Commands that are safe to retry as they are. DELIVER deduplicates per taker, and admission deduplicates COMMIT."""
 

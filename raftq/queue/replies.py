@@ -52,6 +52,12 @@ class Ticked(NamedTuple):
     redriven: tuple[SweepStep, ...] = ()
 
 
+class Woken(NamedTuple):
+    """The delayed messages that a WAKE has made ready."""
+
+    ranges: tuple[tuple[int, int], ...]
+
+
 class Subscribed(NamedTuple):
     """The subscription exists."""
 

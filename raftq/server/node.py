@@ -49,6 +49,7 @@ from raftq.server.admin import (
     offsets,
     originals,
     sessions,
+    waking,
 )
 from raftq.server.admin.abandon import AbandonOperation
 from raftq.server.admin.cluster_facts import FactsOperation
@@ -145,6 +146,7 @@ _HANDLER_MODULES = (
     originals,
     sessions,
     standby_queues,
+    waking,
 )
 """Their handlers are plain functions, which need only their call."""
 

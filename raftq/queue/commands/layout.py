@@ -73,6 +73,8 @@ All little-endian. Every header begins with its kind and the format version. PUB
     FORGET_KEYS    kind, version, two zeros | count u32 | queue u32 | partition u32 | arrival u32
                    | count x (key hash u64 | version u64)
     SET_ERASURE    kind, version, six zeros | period in microseconds u64
+    WAKE           kind, version, count u16 | queue u32 | partition u32 | delivery count u64
+                   | subscription (a name) | count ranges
     FORWARD        kind, version, two zeros | count u32 | queue u32 | partition u32 | to queue u32
                    | to partition u32 | sequence u64 | subscription (a name) | count ranges
 
@@ -140,6 +142,7 @@ FORGET_KEYS: Final = 70
 SET_ERASURE: Final = 71
 SUBSCRIBE_FILTERED: Final = 72
 CANCEL_FILTERED: Final = 73
+WAKE: Final = 75
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -167,6 +170,7 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     SET_ERASURE: levels.ERASURE,
     SUBSCRIBE_FILTERED: levels.FILTERS,
     CANCEL_FILTERED: levels.FILTERS,
+    WAKE: levels.WAKES,
 }
 """The rule that a kind of command needs, if not `levels.BASE`."""
 
@@ -218,3 +222,4 @@ REMOVE_MESSAGES_STRUCT: Final = Struct("<BBBxIIIIIQQ")
 FORGET_KEYS_STRUCT: Final = Struct("<BB2xIIII")
 KEY_VERSION_STRUCT: Final = Struct("<QQ")
 SET_ERASURE_STRUCT: Final = Struct("<BB6xQ")
+WAKE_STRUCT: Final = Struct("<BBHIIQ")

@@ -51,6 +51,7 @@ from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.commands.retention import Expire, ReleaseHistory, read_expire, read_release_history
 from raftq.queue.commands.sweep import Sweep, read_sweep
 from raftq.queue.commands.tenant import split_open_as
+from raftq.queue.commands.wake import Wake, read_wake
 from raftq.queue.config import check_subscription_name, shared_config
 from raftq.queue_options import SubscriptionSpec
 
@@ -77,6 +78,7 @@ Command = (
     | SetCursor
     | SetHold
     | Sweep
+    | Wake
     | SetMissingTarget
     | ReleaseHistory
     | Expire
@@ -492,6 +494,7 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.OPEN_GUEST: read_open_guest,
     layout.SET_HOLD: read_set_hold,
     layout.SET_MISSING_TARGET: read_missing_target,
+    layout.WAKE: read_wake,
     layout.SET_LEAD: read_set_lead,
     layout.ACTIVATE_LEVEL: read_activate_level,
 }

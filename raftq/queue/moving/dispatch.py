@@ -31,6 +31,7 @@ from raftq.queue.commands.move import Move, OpenGuest
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.removal import ForgetKeys, RemoveMessages
 from raftq.queue.commands.sweep import Sweep
+from raftq.queue.commands.wake import Wake
 from raftq.queue.effects import Result
 from raftq.queue.moving import loading, promotion, source, standby, target
 from raftq.queue.replies import Configured, Dropped, MoveStep, PartlySettled, Settled
@@ -41,6 +42,7 @@ from raftq.queue.structures.chunks import run
 _ON_ONE_PARTITION: Final = (
     Cancel, Claim, Configure, Drop, ForgetKeys, Forward, OpenGuest, OpenProducer, Purge, PurgeDead,
     Redrive, RemoveMessages, SetCursor, SetHold, SetMissingTarget, Subscribe, Sweep, Unsubscribe,
+    Wake,
 )  # fmt: skip
 SETTLES: Final = (Ack, Extend, Nack, Start)
 """These name any number of partitions, so one in transit must not fail the whole command."""

@@ -558,6 +558,15 @@ class FairQueue:
             return ""
         return DELIVERY_RATE_PER_KEY if self.has_room(offset) else MAX_IN_FLIGHT_PER_KEY
 
+    def first_of_key(self, key: int) -> int | None:
+        """The key's first listed message."""
+        backlog = self._keys.get(key)
+        return None if backlog is None else self._first(backlog)
+
+    def has_outstanding(self, key: int) -> bool:
+        backlog = self._keys.get(key)
+        return backlog is not None and backlog.outstanding > 0
+
     def blocked(
         self, outstanding: Callable[[int, int], Iterable[tuple[int, int]]]
     ) -> BlockedMessages | None:

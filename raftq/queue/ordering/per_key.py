@@ -569,6 +569,20 @@ class PerKeyQueue:
             return start
         return self._staged if self._staged < self._staged_stop else None
 
+    @property
+    def unindexed(self) -> int | None:
+        """The offset from which `first_of_key` does not see the messages; None if it sees all."""
+        if self._staged < self._staged_stop:
+            return self._staged
+        return self.first if self.first < self.last else None
+
+    def first_of_key(self, key: int) -> int | None:
+        """The key's first message that is ready or not yet due."""
+        return self._fifos.first(key)
+
+    def has_outstanding(self, key: int) -> bool:
+        return self._outstanding.has(key)
+
     def blocked(
         self, outstanding: Callable[[int, int], Iterable[tuple[int, int]]]
     ) -> BlockedMessages | None:

@@ -23,6 +23,7 @@ from raftq.queue.commands.core import Release
 from raftq.queue.commands.leases import SettleLeases, TakeLeases
 from raftq.queue.commands.reader import Command, decode
 from raftq.queue.commands.removal import ForgetKeys, RemoveMessages
+from raftq.queue.commands.wake import Wake
 from raftq.queue.consuming.session_commands import REQUEUE_WORK
 from raftq.queue.ordering.scan_budget import SCAN_WORK
 from raftq.queue.state.group import State
@@ -112,6 +113,10 @@ def command_micros(state: State, header: bytes, command: Command | None) -> int:
         partition = state.partitions.get((command.queue, command.partition))
         subscriptions = len(partition.subscriptions) if partition else 0
         micros = len(command.ranges) * subscriptions * _REMOVED_RANGE_MICROS
+    elif isinstance(command, Wake):
+        partition = state.partitions.get((command.queue, command.partition))
+        subscriptions = len(partition.subscriptions) if partition else 0
+        micros = command.messages * subscriptions * _REQUEUED_MICROS
     elif isinstance(command, ForgetKeys):
         micros = len(command.rows) * _VERSION_MICROS
     else:

@@ -1,6 +1,6 @@
 """Control operations: queue and cluster administration, status and diagnostics.
 
-queues       queues, colocation, growth, messages, originals, sweep, offsets, all_readers, federation
+queues       queues, colocation, growth, messages, originals, sweep, offsets, waking, all_readers, federation
 sessions     sessions, tenants
 cluster      cluster, join, discovery, scaling, abandon
 moves        partition_moves, partition_export, partition_import, departures, move_steps, move_checks

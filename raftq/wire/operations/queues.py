@@ -13,6 +13,7 @@ from raftq.limits import (
     MAX_KEY_BYTES,
     MAX_LISTED_KEYS,
     MAX_REASON_BYTES,
+    MAX_WOKEN_MESSAGES,
     MIB,
 )
 from raftq.wire.control import LETTERS_MAX
@@ -616,6 +617,32 @@ CANCEL = Operation("cancel", Cancel, Cancelled, "send", "all group leaders", aud
 """Returns how many of these scheduled messages will not be delivered. With `ready`, it also cancels those
 that wait in every subscription; that needs feature level 6, and the receive permission too. With `id`, it
 fails with QueueNotFound if the queue was deleted and created again."""
+
+
+class WakeMessages(OfSubscription):
+    id: Annotated[QueueId, Field(low=1, high=U32_MAX)]
+    partition: PartitionNumber
+    offsets: Annotated[list[Position], Field(high=MAX_WOKEN_MESSAGES)]
+    delivery_count: NotRequired[int | None]
+
+
+WakeRow = Annotated[tuple[int, str, int, bool], "offset, state, delivery_count, waits_for_key"]
+
+
+class WakeResult(TypedDict):
+    messages: list[WakeRow]
+    paused: bool
+    group: GroupId
+    level: int
+
+
+WAKE = Operation("wake", WakeMessages, WakeResult, "manage", "partition leader", needs=levels.WAKES)
+"""Makes those of the messages ready that are delayed after exactly `delivery_count` deliveries, so a repeat cannot
+skip the next backoff. Without `delivery_count` it changes nothing, and tells the counts. With 0, scheduled messages
+wake in every subscription, so a grant on one subscription is not enough. The reply has the states afterwards: ready,
+delayed, in_flight, settled, dead, discarded, released, or parked for a message that is scheduled over nine years
+ahead and never wakes. `level` is that of the group's log, which the first change raises. A queue with timestamp order
+or SQS semantics refuses with InvalidArgument."""
 
 
 class KnownQueue(QueueRequest, total=False):

@@ -1,0 +1,78 @@
+"""The `wake` operation, which ends the delay of chosen messages, or tells what that would do."""
+
+from typing import Final
+
+from raftq import levels
+from raftq.errors import InvalidArgument
+from raftq.queue.administration.key_waits import behind_their_keys
+from raftq.queue.administration.queries import DELAYED, Standing, standings_at
+from raftq.queue.administration.waking import HORIZON_MICROS, refusal_for
+from raftq.queue.commands.wake import Wake, encode_wake
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+from raftq.queue.structures.ranges import union
+from raftq.server.admin.offsets import known_queue
+from raftq.server.routing.activation import activate
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
+from raftq.server.stats.hosted import open_partition
+from raftq.wire import operations as ops
+
+_WOKEN_TOGETHER: Final = 1_024
+"""The messages of one command, counted once for each subscription, since they may wake in all."""
+
+
+@serves(ops.WAKE)
+async def _wake(call: ServerCall, fields: ops.WakeMessages) -> ops.WakeResult:
+    known_queue(call, ops.KnownQueue(name=fields["name"], id=fields["id"]))
+    if any(number != fields["partition"] for number, _ in fields["offsets"]):
+        raise InvalidArgument(f"all messages must be in partition {fields['partition']}")
+    await call.read_with_early_acks()
+    before = _describe(call, fields)
+    wanted_count = fields.get("delivery_count")
+    chosen = [
+        (offset, offset + 1)
+        for offset, state, delivery_count, _ in before["messages"]
+        if state == DELAYED and delivery_count == wanted_count
+    ]
+    if wanted_count is None or not chosen:
+        return before  # A request that changes nothing must not raise the group's level.
+    await activate(call, levels.WAKES)
+    partition, subscription = _open(call, fields["subscription"])
+    together = _WOKEN_TOGETHER // len(partition.subscriptions)
+    for start in range(0, len(chosen), together):
+        ranges = tuple(union(chosen[start : start + together]))
+        command = Wake(partition.queue, partition.number, subscription.name, wanted_count, ranges)
+        await call.propose(encode_wake(command))
+    return _describe(call, fields)
+
+
+def _open(call: ServerCall, subscription: str) -> tuple[Partition, Subscription]:
+    """Raises: InvalidArgument, Busy, QueueNotFound."""
+    partition = open_partition(call.machine, *call.partition)
+    if (refusal := refusal_for(partition, subscription)) is not None:
+        raise refusal
+    return partition, partition.subscriptions[subscription]
+
+
+def _describe(call: ServerCall, fields: ops.WakeMessages) -> ops.WakeResult:
+    partition, subscription = _open(call, fields["subscription"])
+    standings = standings_at(partition, subscription, [offset for _, offset in fields["offsets"]])
+    behind = set(behind_their_keys(partition, subscription, standings.values()))
+    log_time = call.context.environment.clock.wall() + call.group.raft.lead_micros()
+    return {
+        "messages": [
+            (offset, _state(standing, log_time), standing.delivery_count, offset in behind)
+            for offset, standing in standings.items()
+        ],
+        "paused": partition.config.paused,
+        "group": call.group.group,
+        "level": call.machine.level,
+    }
+
+
+def _state(standing: Standing, log_time: int) -> str:
+    is_scheduled = standing.state == DELAYED and not standing.delivery_count
+    if is_scheduled and standing.until > log_time + HORIZON_MICROS:
+        return "parked"
+    return standing.state
