@@ -83,6 +83,12 @@ def choose_job(newest_first: Sequence[Terms], call: Terms, queue: QueueRules) ->
     return None
 
 
+def has_been_run_early(status: MessageStatus, call: Terms) -> bool:
+    """Apply rule 2 to a job with the call's `deliver_at`, which after `run_now` no longer waits for that time."""
+    is_scheduled = status.state == "delayed" and not status.delivery_count
+    return call.delay is None and not is_scheduled
+
+
 def is_in_time(status: MessageStatus, call: Terms, *, sent_at: float, tolerance: float) -> bool:
     """Apply rules 1 and 2 to a waiting job of which only the status is known."""
     if status.until is None or status.delivery_count:

@@ -38,6 +38,7 @@ from raftq.jobs.absorbing import (
     QueueRules,
     Terms,
     choose_job,
+    has_been_run_early,
     is_in_time,
     may_be_overtaking,
 )
@@ -213,7 +214,7 @@ class UniqueSender:
         [status] = await self._client.message_status(queue, sent.receipt)
         if not self._will_start(status, sent.outgoing.call.task):
             return False
-        if _expires_too_soon(request, token, status):
+        if _expires_too_soon(request, token, status) or has_been_run_early(status, request.terms):
             return False
         if token.terms is not None and request.terms.delay != 0:
             return True

@@ -1,11 +1,10 @@
 """Shows the steps that follow a restore or a promotion."""
 
-import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from raftq.cli.framework.options import DEFAULT_SERVERS
 from raftq.cli.framework.output import print_text
+from raftq.cli.framework.suggestions import url_option
 
 if TYPE_CHECKING:
     from raftq.backup.next_steps import NextStep
@@ -13,11 +12,7 @@ if TYPE_CHECKING:
 
 def step_maps(steps: "Sequence[NextStep]", url: str) -> list[dict[str, str]]:
     """The steps as JSON shows them. Their commands name the cluster, without a login."""
-    scheme, separator, rest = url.partition("://")
-    if not separator:
-        scheme, rest = "", url
-    public_url = scheme + separator + rest.rpartition("@")[2]
-    option = "" if url == DEFAULT_SERVERS.url else f" --url {shlex.quote(public_url)}"
+    option = url_option(url)
     return [{"text": step.text, "command": step.command + option} for step in steps]
 
 

@@ -16,6 +16,7 @@ from raftq.cli.framework.options import (
     choice,
 )
 from raftq.cli.framework.output import print_json, print_text, print_warning
+from raftq.cli.framework.suggestions import suggested
 from raftq.cli.messages.job_options import (
     DryRunOption,
     IdsArgument,
@@ -136,6 +137,24 @@ def _mend(
         print_json({**counts, "skipped": skipped, "new_ids": new_ids, "dry_run": dry_run})
     else:
         _print_mending(mending, skipped, new_ids)
+    if action == "retry" and (words := _run_arguments(chosen, skipped, mending.changed)):
+        command = suggested(servers, "job", "run", *words)
+        advice = f"only dead jobs are retried; to run waiting ones now, use `{command}`"
+        if not as_json:
+            print_text(advice)
+        elif skipped:
+            print_warning(advice, as_json=True)
+
+
+def _run_arguments(
+    chosen: Selection | list[str], skipped: dict[str, str], retried: int
+) -> list[str]:
+    """The arguments of the `raftq job run` that a retry may have been meant as; none if it was not."""
+    if not isinstance(chosen, Selection):
+        return [job_id for job_id, state in skipped.items() if state in {"retrying", "scheduled"}]
+    if retried:
+        return []
+    return ["--queue", chosen.queue, *(["--task", chosen.task] if chosen.task else [])]
 
 
 def _print_mending(mending: Mending, skipped: dict[str, str], new_ids: dict[str, str]) -> None:
@@ -148,8 +167,6 @@ def _print_mending(mending: Mending, skipped: dict[str, str], new_ids: dict[str,
         print_text(f"left {job_id}: {why}")
     for old, new in new_ids.items():
         print_text(f"{old} has left the dead-letter queue, and is now {new}")
-    if action == "retry" and not mending.changed:
-        print_text("only dead jobs are redriven; a retrying job runs again when its backoff ends")
     if action == "cancel" and "dead" in skipped.values():
         print_text(
             "a dead job does not run again; `raftq dead purge` discards all those of a queue"

@@ -4,6 +4,7 @@ from raftq.calls.mending import ACTS_ON, Action, Mending
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_lookup import find_story, selection_of
+from raftq.gateway.ui.job_run import run_outcome
 from raftq.gateway.ui.rendering import jobs_url
 from raftq.gateway.ui.visit import Context, Params, Visit
 
@@ -39,5 +40,6 @@ def outcome_of(params: Params) -> Context:
             "is_retry": params.get("action") == "retry",
             "changed": integer(params, "changed"),
             "missed": integer(params, "missed"),
+            "run": run_outcome(params),
         }
     }

@@ -36,7 +36,16 @@ from raftq.gateway.clients import Clients
 from raftq.gateway.memory import Budget, Claim, Memory, Owner, counted, overloaded
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError
-from raftq.gateway.ui import dead_letters, job_actions, jobs, messages, pages, queue_forms, users
+from raftq.gateway.ui import (
+    dead_letters,
+    job_actions,
+    job_run,
+    jobs,
+    messages,
+    pages,
+    queue_forms,
+    users,
+)
 from raftq.gateway.ui.forms import (
     CSRF_COOKIE,
     MAX_FORM_BYTES,
@@ -187,6 +196,8 @@ class Dashboard:
             f"{queue}/move/cancel": (dead_letters.cancel_move, f"{queue}/move"),
             "/jobs/retry": (partial(job_actions.change_all, "retry"), "/jobs/list"),
             "/jobs/cancel": (partial(job_actions.change_all, "cancel"), "/jobs/list"),
+            "/jobs/run": (job_run.run_all, "/jobs/list"),
+            "/jobs/job/run": (job_run.run_one, "/jobs/job"),
             "/jobs/job/retry": (partial(job_actions.change_one, "retry"), "/jobs/job"),
             "/jobs/job/cancel": (partial(job_actions.change_one, "cancel"), "/jobs/job"),
             "/users": (users.create, "/users"),

@@ -1,0 +1,63 @@
+"""The "Run now" buttons of the Jobs pages."""
+
+from raftq import levels
+from raftq.calls.run_now import RunNow
+from raftq.client.administration.waking import PARKED_REASON
+from raftq.client.level_notice import level_notice
+from raftq.errors import InvalidArgument, RaftqError
+from raftq.gateway.ui.forms import integer
+from raftq.gateway.ui.job_lookup import find_story, selection_of
+from raftq.gateway.ui.rendering import jobs_url
+from raftq.gateway.ui.visit import Context, Params, Visit
+
+
+async def run_one(visit: Visit, params: Params) -> str:
+    story = await find_story(visit, params)
+    request = RunNow(visit.client)
+    await request.run_named([story])
+    if "parked" in request.skipped.values():
+        raise InvalidArgument(f"the job cannot run now: {PARKED_REASON}")
+    return jobs_url("job", id=story.id, **_result_params(request))
+
+
+async def run_all(visit: Visit, params: Params) -> str:
+    """Run a task's retrying jobs."""
+    selection = selection_of(params, ("retrying",))
+    if selection.task is None:
+        raise InvalidArgument("give the task of the jobs")
+    visit.require("manage", selection.queue)
+    request = RunNow(visit.client)
+    try:
+        await request.run_retrying(selection.queue, selection.task)
+    except RaftqError as error:
+        if not request.changed:
+            raise
+        problem = f"stopped after {request.changed} of the jobs: {error}"
+        if groups := request.raised_groups:
+            problem += f"; {level_notice(levels.WAKES, groups)}"
+        raise RaftqError(problem) from error
+    return jobs_url("", **_result_params(request))
+
+
+def _result_params(request: RunNow) -> dict[str, object]:
+    return {
+        "made_ready": request.changed,
+        "behind_key": len(request.waiting_for_key) or None,
+        "paused": len(request.paused_queues) or None,
+        "raised": ",".join(map(str, request.raised_groups)) or None,
+    }
+
+
+def run_outcome(params: Params) -> Context | None:
+    """What such a button has done, if one has led to this page. Only numbers come from the URL."""
+    changed = integer(params, "made_ready")
+    if changed is None:
+        return None
+    numbers = [integer({"raised": text}, "raised") for text in params.get("raised", "").split(",")]
+    groups = [number for number in numbers if number is not None]
+    return {
+        "changed": changed,
+        "behind_key": integer(params, "behind_key"),
+        "is_paused": bool(params.get("paused")),
+        "level_notice": level_notice(levels.WAKES, groups) if groups else "",
+    }
