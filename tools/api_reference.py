@@ -27,7 +27,10 @@ SECTIONS = {
             f"raftq.jobs.{name}"
             for name in ("Jobs", "Task", "AsyncTask", "Job", "Retry", "current")
         ),
-        *(f"raftq.jobs.{name}" for name in ("Batch", "Context", "Recorded", "RecordedCall")),
+        *(
+            f"raftq.jobs.{name}"
+            for name in ("Batch", "Context", "Failure", "Recorded", "RecordedCall")
+        ),
     ],
     "Options": [f"raftq.client.options.{kind}Options" for kind in ("Queue", "Message", "Many")],
     "Sending and receiving": [

@@ -7,7 +7,7 @@ import hashlib
 import json
 import math
 from collections.abc import Iterable
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, TypedDict
 
 import msgspec
 
@@ -29,6 +29,7 @@ _OPTIONAL_FIELDS: Final = (
     "typed_arguments",
     "hinted_arguments",
     "annotated_by",
+    "failed_job",
     "shapes",
     "types",
 )
@@ -40,6 +41,14 @@ class MalformedTask(ValueError):
 
 class UnknownTask(LookupError):
     """This process has no such task, but a newer one may."""
+
+
+class FailedJob(TypedDict):
+    """The job whose failure has led to a call."""
+
+    job_id: str
+    task: str
+    error: str
 
 
 class Call(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +69,8 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     """Those that it should convert, but that can do without: named tuples, and enums of text or numbers."""
     annotated_by: str | None = None
     """In a call of an `on_failure`, the task that has failed. Its annotations apply too."""
+    failed_job: FailedJob | None = None
+    """In a call of an `on_failure`, unless a worker of release 0.7.0 has made it."""
     shapes: list[dict[str, Any]] | None = None
     """The sender's annotation of each typed argument, and then of each hinted one."""
     types: str | None = None

@@ -220,7 +220,9 @@ class ManagedClient(ABC):
         if self._resources.router.is_used and not self._is_closed:
             never_finalize(dict(vars(self)))
             self._resources.drop_after_fork()
+            announces = self._resources.router.outage.is_enabled
             self._reopen()
+            self._resources.router.outage.is_enabled = announces
 
 
 def close_options(error: BaseException | None) -> dict[str, bool]:
@@ -229,6 +231,11 @@ def close_options(error: BaseException | None) -> dict[str, bool]:
         "flush": error is None or isinstance(error, Exception),
         "goodbye": not is_failure(error),
     }
+
+
+def announce_outages(client: ManagedClient) -> None:
+    """Make a client log a warning as soon as it has to wait for its cluster."""
+    client._resources.router.outage.is_enabled = True  # noqa: SLF001
 
 
 def take_over(client: ManagedClient) -> Resources:

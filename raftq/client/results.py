@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from raftq.batch import HeaderValue
 from raftq.client.compat.pickles import added_fields
@@ -344,6 +344,9 @@ class KeyBacklog:
     in_flight: int
 
 
+MessageState = Literal["delayed", "ready", "in_flight", "acked", "dead", "discarded", "unknown"]
+
+
 @dataclass(frozen=True, slots=True)
 class MessageStatus:
     """What has become of a message in one subscription; see `AsyncClient.message_status`.
@@ -357,7 +360,7 @@ class MessageStatus:
         until: When its delay or its delivery ends, in seconds since 1970; otherwise None.
     """
 
-    state: str
+    state: MessageState
     reason: str = ""
     error: str = ""
     delivery_count: int = 0

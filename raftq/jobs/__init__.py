@@ -7,6 +7,7 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
     job          the public `Job`: the handle of one call
     batch        the public `Batch`: collects calls
     context      `current` and `Retry`, which a running task uses
+    failure      the public `Failure`: what an `on_failure` learns
     definitions  checks what a task declares
     ids          another import path of `raftq.calls.ids`
     outcomes     the record of a job's end, and what `result` makes of it
@@ -24,6 +25,7 @@ from raftq.errors import InvalidCall, JobFailed, JobNotFound, Timeout
 from raftq.jobs.app import Jobs
 from raftq.jobs.batch import Batch
 from raftq.jobs.context import Context, Retry, current
+from raftq.jobs.failure import Failure
 from raftq.jobs.job import Job
 from raftq.jobs.task import AsyncTask, Task
 from raftq.jobs.testing import Recorded, RecordedCall
@@ -32,6 +34,7 @@ __all__ = [
     "AsyncTask",
     "Batch",
     "Context",
+    "Failure",
     "InvalidCall",
     "Job",
     "JobFailed",

@@ -29,6 +29,7 @@ from raftq.jobs.definitions import (
     remote_function,
     task_name,
 )
+from raftq.jobs.dev_cluster import dev_cluster_url
 from raftq.jobs.handler import JobHandler, Reduction, WorkerPlan
 from raftq.jobs.job import Backend, Job
 from raftq.jobs.on_failure import check_signatures
@@ -70,7 +71,7 @@ class Jobs:
     forked children may share it.
 
     Args:
-        url: The cluster; None uses `RAFTQ_URL`.
+        url: The cluster; None uses `RAFTQ_URL`, or else a running `raftq dev`.
         queue_prefix: Goes before each queue's name. Give one to each application that shares a cluster.
         queues: By a queue's name, options of `create_queue`. They apply when its first use creates it.
         queue_options: Likewise for every queue.
@@ -465,6 +466,8 @@ class Jobs:
         given = self._given | self._configured | client_options
         if given.get("encryption_keys") is None:
             given["encryption_keys"] = read_keys(os.environ.get(KEYS_VARIABLE, ""))
+        if given["url"] is None and URL_VARIABLE not in os.environ:
+            given["url"] = dev_cluster_url()
         return Settings.read(given)
 
 

@@ -37,7 +37,14 @@ from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Registry
 from raftq.jobs.job import Result
 from raftq.jobs.on_failure import check_failure_size
-from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, latest_outcome, success_of_copy
+from raftq.jobs.outcomes import (
+    UNFINISHED,
+    Ending,
+    Outcome,
+    describe_unfinished,
+    latest_outcome,
+    success_of_copy,
+)
 from raftq.jobs.renumbering import Originals, may_be_false_duplicate, with_named_id
 from raftq.jobs.sizes import check_call_size
 from raftq.jobs.unique import Sent, UniqueSender
@@ -122,7 +129,7 @@ class ClusterJob:
                 if status.state not in UNFINISHED:
                     problem = f"it is {status.state}, but the log of results is slow or unavailable"
                     return await self._ending_through_outages(status)
-                problem = f"it is {status.state}"
+                problem = describe_unfinished(status)
         raise Timeout(f"the job {self.id} has no result after {seconds:g} s: {problem}")
 
     async def _status_after(self, seconds: float | None) -> MessageStatus:

@@ -10,6 +10,7 @@ from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.variables import Assignment
 from raftq.errors import InvalidArgument
+from raftq.jobs.failure import Failure
 from raftq.parsing import Duration
 from raftq.worker.logs import describe, log
 
@@ -23,12 +24,14 @@ class Context:
         task: The name of its task.
         attempt: 1 for the first. A requeue without a failure does not count, and a redrive starts again.
         message: Its message; None in `Jobs.testing`.
+        failure: In a task that runs as an `on_failure`, the job that has failed; otherwise None.
     """
 
     id: str
     task: str
     attempt: int
     message: BlockingMessage | None
+    failure: Failure | None = None
 
 
 class Retry(Exception):

@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from difflib import get_close_matches
 from functools import cached_property, lru_cache
 from types import NoneType
 from typing import Any, Final
@@ -12,6 +13,8 @@ from msgspec.structs import replace
 from raftq.calls.format import PRIORITY_MAX, Call, encode, scoped_dedup_id
 from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
+from raftq.client.results import MessageStatus
+from raftq.endings import REJECTED
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.arguments import misfit_before_call
 from raftq.jobs.core.attempts import EXPIRES
@@ -123,6 +126,14 @@ class Definition(Declaration):
     @cached_property
     def returns(self) -> Hint:
         return result_hint(self.function)
+
+    def has_spent_attempts(self, status: MessageStatus) -> bool:
+        """Whether a worker seems to have rejected a job for the task's `delivery_limit`, and not for its error."""
+        limit = self.options.delivery_limit
+        if status.reason != REJECTED or not limit or status.delivery_count < limit:
+            return False
+        error_class = status.error.partition(":")[0]
+        return error_class not in _names_with_subclasses(self.reject_on)
 
     def types_digest(self, call: Call) -> str:
         """Return a digest of the types that this version of the task gives the call's arguments."""
@@ -259,6 +270,8 @@ class Registry:
             advice += (
                 f", or if it is {similar[0]!r}, import its module under the same name everywhere"
             )
+        elif close := get_close_matches(name[:_NAME_LENGTH_MAX], list(self._tasks), cutoff=0.85):
+            advice = f"did you mean {close[0]!r}? Otherwise {advice}"
         return f"{name[:_NAME_LENGTH_MAX]!r} is not declared in this worker; {advice}"
 
     def read(self, call: Call) -> Call:
@@ -301,6 +314,12 @@ def _types_digest(function: Callable[..., Any], positional: int, keywords: tuple
         for number, hint in enumerate(hints)
     }
     return shape_digest(labeled)
+
+
+def _names_with_subclasses(classes: Sequence[type]) -> Iterator[str]:
+    for each in classes:
+        yield each.__name__
+        yield from _names_with_subclasses(each.__subclasses__())
 
 
 def promises_result(call: Call) -> bool:

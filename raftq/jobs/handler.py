@@ -38,6 +38,7 @@ from raftq.jobs.core.task_options import TaskOptions, sent_options
 from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_thread
 from raftq.jobs.core.typed_calls import InvalidValue
 from raftq.jobs.definitions import Definition, OnFailure, Registry
+from raftq.jobs.failure import Failure, failure_in
 from raftq.jobs.on_failure import FailureSender, failure_call
 from raftq.jobs.outcomes import Outcome, trace_of, without_shape
 from raftq.jobs.values.hints import ANY
@@ -175,7 +176,7 @@ class JobHandler(SupervisedHandler):
         except MalformedTask:
             return ""
 
-    def job_dying(self, message: BaseMessage) -> Callable[[], Awaitable[None]] | None:
+    def job_dying(self, message: BaseMessage) -> Callable[[str], Awaitable[None]] | None:
         try:
             call = decode(message.body)
         except MalformedTask:
@@ -186,11 +187,12 @@ class JobHandler(SupervisedHandler):
         return partial(self._send_on_failure, task.on_failure, call, message)
 
     async def _send_on_failure(
-        self, on_failure: OnFailure, call: Call, message: BaseMessage
+        self, on_failure: OnFailure, call: Call, message: BaseMessage, error: str
     ) -> None:
         assert self._on_failure is not None
         outgoing = failure_call(on_failure, call, self._tasks)
-        await self._on_failure.send_until_stored(outgoing, self.job_id(message), message)
+        failure = Failure(job_id=self.job_id(message), task=call.task, error=error)
+        await self._on_failure.send_until_stored(outgoing, failure, message)
 
     def job_ended(self, message: BaseMessage, ending: JobEnding) -> Awaitable[None] | None:
         has_value = ending.failure is None and ending.details is not None
@@ -232,7 +234,13 @@ class JobHandler(SupervisedHandler):
         call = call_or_reject(message)
         attempt = self._attempts[message] = _Attempt(call, self._tasks.get(call.task))
         job_id = str(JobId.of(call, message))
-        context = Context(id=job_id, task=call.task, attempt=message.failures + 1, message=message)
+        context = Context(
+            id=job_id,
+            task=call.task,
+            attempt=message.failures + 1,
+            message=message,
+            failure=failure_in(call),
+        )
         with running(context), watching_settlement(message) as settlement:
             try:
                 yield

@@ -95,7 +95,7 @@ class Job(Generic[Result_co]):
             JobFailed: The job is dead or was discarded, or its value cannot be stored or read.
             JobNotFound: raftq no longer has the outcome, or the task is annotated to return a value
                 and lacks `keep_result`.
-            Timeout: The job has not ended in time. It goes on.
+            Timeout: The job has not ended in time. It goes on. The text has its last error, if any.
         """
         seconds = _seconds(timeout)
         warn_if_waiting_in_task(self.task, seconds)
@@ -133,6 +133,7 @@ class Job(Generic[Result_co]):
             keeps_result=self._tracker.keeps_result,
             declares_value=task is not None and task.declares_value,
             returns=ANY if task is None else task.returns,
+            is_at_own_limit=task is not None and task.has_spent_attempts(ending.status),
         )
         return value
 

@@ -31,6 +31,7 @@ from raftq.jobs.core.arguments import misfit_before_call
 from raftq.jobs.core.queues import Outgoing, TaskQueues
 from raftq.jobs.core.startup import through_outage
 from raftq.jobs.definitions import Definition, OnFailure, Registry
+from raftq.jobs.failure import Failure, with_failure
 from raftq.jobs.unique import Sent
 from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.parsing import parse_size
@@ -81,13 +82,22 @@ def check_failure_size(outgoing: Outgoing, options: Mapping[str, Any]) -> None:
     if not outgoing.failure_bytes:
         return
     needed = outgoing.failure_bytes + _GROWTH_BYTES
-    given = options.get("max_message_bytes") or DEFAULT_MESSAGE_BYTES
-    limit = parse_size(given, "max_message_bytes")
+    limit = _size_limit(options)
     if needed > limit:
         raise MessageTooLarge(
             f"this call of {outgoing.call.task} needs {needed} bytes for its on_failure, and its "
             f"queue's max_message_bytes is {limit}; store the data elsewhere and pass a reference"
         )
+
+
+def room_for_call(options: Mapping[str, Any]) -> int:
+    """Return the size of the largest call that a queue with these options is sure to take."""
+    return _size_limit(options) - _GROWTH_BYTES
+
+
+def _size_limit(options: Mapping[str, Any]) -> int:
+    given = options.get("max_message_bytes") or DEFAULT_MESSAGE_BYTES
+    return parse_size(given, "max_message_bytes")
 
 
 def failure_call(on_failure: OnFailure, call: Call, tasks: Registry) -> Outgoing:
@@ -116,6 +126,7 @@ def failure_call(on_failure: OnFailure, call: Call, tasks: Registry) -> Outgoing
         dedup_id=None,
         options=other.call_options,
         annotated_by=failed_name,
+        failed_job=None,
     )
     return Outgoing(
         queue_name=on_failure.queue_name,
@@ -159,14 +170,14 @@ class FailureSender:
         await check_may_send(self._client, target.name)
 
     async def send_until_stored(
-        self, outgoing: Outgoing, job_id: str, message: BaseMessage
+        self, outgoing: Outgoing, failure: Failure, message: BaseMessage
     ) -> None:
-        """Apply rule 2. The id and the message are those of the dead job."""
-        job_id = escape(job_id)
+        """Apply rule 2. The message is that of the dead job."""
+        job_id = escape(failure.job_id)
         logged_at = -math.inf
         for pause in _RETRY_SECONDS.pauses():
             try:
-                sent = await self._send_once(outgoing, message)
+                sent = await self._send_once(outgoing, failure, message)
             except RaftqError as error:
                 self._queues.forget(outgoing.queue_name)  # An operator may replace it.
                 if time.monotonic() - logged_at >= _LOG_EVERY_SECONDS:
@@ -184,7 +195,7 @@ class FailureSender:
                 log_on_failure(outgoing, job_id, is_dropped=is_dropped)
                 return
 
-    async def _send_once(self, outgoing: Outgoing, message: BaseMessage) -> Sent:
+    async def _send_once(self, outgoing: Outgoing, failure: Failure, message: BaseMessage) -> Sent:
         source = await self._queues.summary(self._queues.settings.queue_name(message.queue))
         if source.config.get("encrypted"):
             # The client sends to whichever queue has the name now, and that may not be encrypted.
@@ -194,6 +205,7 @@ class FailureSender:
             raise InvalidArgument(problem)
         if outgoing.dedup_id is None and target.config.get("dedup_window_us"):
             outgoing = outgoing._replace(dedup_id=outgoing.call.id)
+        outgoing = with_failure(outgoing, failure, room_for_call(target.config))
         return await self._send(outgoing)
 
 

@@ -22,9 +22,10 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raftq.calls.ids import not_found
+from raftq.calls.reading import ATTEMPTS_SPENT
 from raftq.client.administration.message_status import UNFINISHED as UNFINISHED  # noqa: PLC0414
 from raftq.client.results import MessageStatus
-from raftq.endings import CANCELLED
+from raftq.endings import CANCELLED, DELIVERY_LIMIT
 from raftq.errors import JobFailed, JobNotFound, RaftqError
 from raftq.jobs.values.hints import ANY, Hint
 from raftq.jobs.values.results import may_name_class, read_result, write_result
@@ -121,7 +122,7 @@ class Outcome(msgspec.Struct, kw_only=True):
     def status(self) -> MessageStatus:
         if self.state == "acked":
             return MessageStatus("acked")
-        return MessageStatus(self.state, self.reason, self.error)
+        return MessageStatus("dead", self.reason, self.error)
 
 
 class Ending(NamedTuple):
@@ -193,8 +194,21 @@ def _replaces(later: Outcome, earlier: Outcome) -> bool:
     return later.queue_id != earlier.queue_id or later.delivery_count >= earlier.delivery_count
 
 
+def describe_unfinished(status: MessageStatus) -> str:
+    """Say what a job is doing, with its last error if it has one."""
+    if not status.error:
+        return f"it is {status.state}"
+    return f"it is {status.state}; its last error was {escape(status.error)}"
+
+
 def result_of(
-    job_id: str, ending: Ending, *, keeps_result: bool, declares_value: bool, returns: Hint = ANY
+    job_id: str,
+    ending: Ending,
+    *,
+    keeps_result: bool,
+    declares_value: bool,
+    returns: Hint = ANY,
+    is_at_own_limit: bool = False,
 ) -> Any:
     """Apply rules 1 and 2. Raises: JobFailed, JobNotFound."""
     status, outcome = ending
@@ -203,7 +217,7 @@ def result_of(
             raise not_found(job_id)
         status = outcome.status()
     if status.state != "acked":
-        raise _failure(job_id, status, outcome)
+        raise _failure(job_id, status, outcome, is_at_own_limit=is_at_own_limit)
     if outcome is not None and outcome.reason:
         what = "has succeeded, but its return value cannot be stored"
         if outcome.state == "dead":
@@ -224,7 +238,9 @@ def result_of(
     return None
 
 
-def _failure(job_id: str, status: MessageStatus, outcome: Outcome | None) -> JobFailed:
+def _failure(
+    job_id: str, status: MessageStatus, outcome: Outcome | None, *, is_at_own_limit: bool
+) -> JobFailed:
     error, trace = status.error, ""
     if (
         outcome is not None
@@ -232,7 +248,9 @@ def _failure(job_id: str, status: MessageStatus, outcome: Outcome | None) -> Job
         and outcome.delivery_count >= status.delivery_count
     ):
         error, trace = outcome.error, outcome.traceback
-    what = "was cancelled" if status.reason == CANCELLED else f"is {status.state} ({status.reason})"
+    is_spent = is_at_own_limit or status.reason == DELIVERY_LIMIT
+    cause = f"{ATTEMPTS_SPENT} at its delivery_limit" if is_spent else status.reason
+    what = "was cancelled" if status.reason == CANCELLED else f"is {status.state} ({cause})"
     return _job_failed(job_id, what, status.reason, error, trace)
 
 

@@ -13,7 +13,7 @@ from raftq.calls.ids import JobId, not_found
 from raftq.client.message import Nack
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
-from raftq.client.results import MessageStatus
+from raftq.client.results import MessageState, MessageStatus
 from raftq.errors import InvalidArgument, InvalidCall, Timeout
 from raftq.ids import Offset
 from raftq.jobs.absorbing import (
@@ -30,8 +30,16 @@ from raftq.jobs.core.queues import Outgoing
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Definition, Registry, promises_result
 from raftq.jobs.draining import DrainLoop, RecordedMessage, RecordedSource, call_on_this_loop
-from raftq.jobs.on_failure import failure_call, log_on_failure
-from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, decode_outcome, trace_of
+from raftq.jobs.failure import Failure, failure_in, with_failure
+from raftq.jobs.on_failure import failure_call, log_on_failure, room_for_call
+from raftq.jobs.outcomes import (
+    UNFINISHED,
+    Ending,
+    Outcome,
+    decode_outcome,
+    describe_unfinished,
+    trace_of,
+)
 from raftq.jobs.sizes import check_call_size
 from raftq.worker.hooks import Hooks
 from raftq.worker.logs import describe
@@ -82,7 +90,7 @@ class _RecordedJob:
         attempts_max: int,
         *,
         tasks: Registry,
-        send_on_failure: Callable[[Outgoing, str], None],
+        send_on_failure: Callable[[Outgoing, Failure], None],
         discards_expired: bool,
     ) -> None:
         self.id = str(job_id)
@@ -98,13 +106,14 @@ class _RecordedJob:
         if outgoing.call.run_after is not None:
             self.now = MessageStatus("delayed", until=outgoing.call.run_after)
         self._body = outgoing.body
+        self._failure = failure_in(outgoing.call)
         self._task = task
         self._attempts_max = attempts_max
         self._send_on_failure = send_on_failure
         self._failures = 0
         self._outcome: Outcome | None = None
         self._expires_at = (outgoing.call.run_after or time.time()) + (outgoing.expires or math.inf)
-        self._expired_state = "discarded" if discards_expired else "dead"
+        self._expired_state: MessageState = "discarded" if discards_expired else "dead"
 
     def skip_wait(self) -> None:
         """`drain` does not wait for a delay, but the time counts toward the job's expiry."""
@@ -127,6 +136,9 @@ class _RecordedJob:
     async def wait(self, seconds: float | None) -> Ending:
         del seconds  # Nothing would run the job meanwhile.
         self._expire_if_due()
+        if self.now.state in UNFINISHED and self.now.error:
+            problem = describe_unfinished(self.now)
+            raise Timeout(f"the job {self.id} needs another `drain()`: {problem}")
         if self.now.state in UNFINISHED:
             raise Timeout(
                 f"the job {self.id} has not run: in `jobs.testing()`, call `drain()` first"
@@ -138,7 +150,13 @@ class _RecordedJob:
         """Wrap `call` and `succeed`. It passes on the error of a job that is dead."""
         deliveries = self.now.delivery_count + 1
         self.now = MessageStatus("in_flight", delivery_count=deliveries)
-        context = Context(id=self.id, task=self.task_name, attempt=self._failures + 1, message=None)
+        context = Context(
+            id=self.id,
+            task=self.task_name,
+            attempt=self._failures + 1,
+            message=None,
+            failure=self._failure,
+        )
         source = RecordedSource(
             self._job_id.queue, self.key, delivery_count=deliveries, failures=self._failures
         )
@@ -169,7 +187,8 @@ class _RecordedJob:
     def _report_failure(self) -> None:
         if self._task.on_failure is not None:
             outgoing = failure_call(self._task.on_failure, decode(self._body), self._tasks)
-            self._send_on_failure(outgoing, self.id)
+            failure = Failure(job_id=self.id, task=self.task_name, error=self.now.error)
+            self._send_on_failure(outgoing, failure)
 
     def call(self) -> object:
         call = self._tasks.read(decode(self._body))  # Each attempt gets arguments of its own.
@@ -294,10 +313,12 @@ class RecordingBackend:
     async def run_async(self, work: Coroutine[Any, Any, Result]) -> Result:
         return await work
 
-    def _send_on_failure(self, outgoing: Outgoing, job_id: str) -> None:
+    def _send_on_failure(self, outgoing: Outgoing, failure: Failure) -> None:
+        room = room_for_call(self._settings.new_queue(outgoing.queue_name))
+        outgoing = with_failure(outgoing, failure, room)
         count = len(self._jobs)
         self.run(self.send(outgoing))
-        log_on_failure(outgoing, job_id, is_dropped=len(self._jobs) == count)
+        log_on_failure(outgoing, failure.job_id, is_dropped=len(self._jobs) == count)
 
     def check_size(self, outgoing: Outgoing) -> None:
         check_call_size(outgoing, self._settings.new_queue(outgoing.queue_name))

@@ -483,7 +483,7 @@ class JobDispatcher:
                 reason = problem or reason
         delay = self._next_delay(consumer, job, report, reason)
         if handler is not None and _log_ending(consumer, job, report, reason):
-            await self._prepare_death(consumer, job, is_stuck=is_stuck)
+            await self._prepare_death(consumer, job, _last_error(job, reason), is_stuck=is_stuck)
         nack = job.own_nack
         if nack is not None and consumer.is_unsettled(job.message):
             await consumer.settle_nack([job.message], **(nack | {"reason": _reason_of(nack)}))
@@ -513,7 +513,9 @@ class JobDispatcher:
         is_final = job.is_expiring or _is_fatal(consumer, job, job.own_nack)
         return is_final and job.supervised.job_dying(message) is not None
 
-    async def _prepare_death(self, consumer: PolledConsumer, job: Job, *, is_stuck: bool) -> None:
+    async def _prepare_death(
+        self, consumer: PolledConsumer, job: Job, error: str, *, is_stuck: bool
+    ) -> None:
         """Do the work of `job_dying`. It may wait for room in a queue that only this worker empties."""
         assert job.supervised is not None
         work = job.supervised.job_dying(job.message)
@@ -529,7 +531,7 @@ class JobDispatcher:
 
         timer = self._loop.call_later(_DYING_SECONDS, free_slot)
         try:
-            await self._store(consumer, job, work())
+            await self._store(consumer, job, work(error))
         finally:
             timer.cancel()
 
@@ -658,6 +660,13 @@ def _is_fatal(consumer: PolledConsumer, job: Job, nack: Nack) -> bool:
 
 def _reason_of(nack: Nack) -> str:
     return nack["reason"] or "the application has nacked its message"
+
+
+def _last_error(job: Job, reason: Outcome) -> str:
+    """Return the error of a job that has failed for good."""
+    if job.own_nack is not None:
+        return _reason_of(job.own_nack)
+    return str(reason or "the job expires before its next attempt")
 
 
 def _log_ending(consumer: PolledConsumer, job: Job, report: JobReport, reason: Outcome) -> bool:

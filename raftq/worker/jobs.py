@@ -115,10 +115,11 @@ class SupervisedHandler(ABC):
         del message
         return ""
 
-    def job_dying(self, message: BaseMessage) -> Callable[[], Awaitable[None]] | None:
+    def job_dying(self, message: BaseMessage) -> Callable[[str], Awaitable[None]] | None:
         """Return the work, if any, that must be done before a failed job becomes a dead letter or expires.
 
-        The rules of `job_ended` apply. If there is work, the application's own reject waits for it too.
+        The work takes the job's last error. The rules of `job_ended` apply, and the application's own
+        reject waits for it too.
         """
         del message
         return None

@@ -12,6 +12,7 @@ from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.message import BlockingMessage, BridgedSettler
 from raftq.client.client import BaseClient
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH
+from raftq.client.lifetime import announce_outages
 from raftq.client.message import Message, Settler, WrapSettler
 from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
@@ -387,6 +388,7 @@ class Worker:
         if self._cluster_options is None:
             kind: type[Any] = BlockingMessage if is_blocking else Message
             client = _Client(url, kind, wrap, **options)
+            announce_outages(client)
             stack.push_async_callback(client.close)
             self._watch(partial(client.look_up, self._queues[0]), stack)
             return client, [
@@ -394,6 +396,7 @@ class Worker:
             ]
         kind = BlockingFederatedMessage if is_blocking else FederatedMessage
         federation = WorkerClient(url, kind, wrap, cluster_options=self._cluster_options, **options)
+        announce_outages(federation)
         stack.push_async_callback(federation.close)
         consumers = [federation.polled_consumer(queue, **each) for queue in self._queues]
         self._watch(consumers[0].current_info, stack)

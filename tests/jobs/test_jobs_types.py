@@ -27,6 +27,7 @@ async def main() -> None:
     assert_type(export.using(delay="2s").enqueue(1, title=""), Job[list[str]])
     assert_type(await (await export.aenqueue(1)).aresult(timeout=1), list[str])
     assert_type(jobs.get(""), Job[Any])
+    assert bare.enqueue(1).status().state != "succeeded"  # type: ignore[comparison-overlap]
     bare.enqueue("1")  # type: ignore[arg-type]
     export.using(priority=1).enqueue(1, tile="")  # type: ignore[call-arg]
     await export.aenqueue()  # type: ignore[call-arg]

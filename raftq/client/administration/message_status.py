@@ -1,9 +1,11 @@
 """Asks the leaders of a queue's partitions what has become of some messages."""
 
+from typing import cast
+
 from raftq.client.administration.positions import Located, Position, Reference, locate
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
-from raftq.client.results import MessageStatus
+from raftq.client.results import MessageState, MessageStatus
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, ProtocolError
 from raftq.ids import QueueId
@@ -23,7 +25,9 @@ def check_positions(references: list[Reference]) -> None:
 
 def status_of(row: ops.StatusRow) -> MessageStatus:
     state, reason, error, delivery_count, until = row
-    return MessageStatus(state, reason, error, delivery_count, until / SECOND_US or None)
+    return MessageStatus(
+        cast("MessageState", state), reason, error, delivery_count, until / SECOND_US or None
+    )
 
 
 class StatusLookup:

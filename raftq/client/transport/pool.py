@@ -22,6 +22,7 @@ from raftq.client.transport.connection import Connection, open_connection
 from raftq.client.transport.credentials import Logins
 from raftq.client.transport.discovery import Discovery
 from raftq.client.transport.misuse import closed_error, forked_error, wrong_loop_error
+from raftq.client.transport.outage_notice import OutageNotice
 from raftq.client.transport.patience import Patience
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.tls import is_certificate_date_error, network_for
@@ -80,6 +81,7 @@ class ConnectionPool(ABC):
         self._network = network or network_for(outside.network, servers)
         self.ledger = ledger
         self.patience = Patience()
+        self.outage = OutageNotice(servers.addresses)
         self.is_closed = False
         self.closed_error = closed_error
         """Makes the error for a call after the router was closed."""
@@ -251,6 +253,8 @@ class ConnectionPool(ABC):
         if is_connected:
             # A node that just failed a request is still better than none.
             seconds = min(seconds, self.allow_network(SLOW_SECONDS))
+        elif not self.is_closed:
+            self.outage.dialing(seconds)
         others = [each for each in known if each not in candidates]
         found, failures = await self._dial_first(
             self._shuffled(candidates), seconds, avoided=others
@@ -263,13 +267,13 @@ class ConnectionPool(ABC):
                 # While some node may come back, a foreign node at one address is only an outage.
                 is_foreign = self.cluster and isinstance(failure, ClusterMismatch | TlsError)
                 if type(failure) is not ConnectionFailed and (is_lost or not is_foreign):
+                    self.outage.end()
                     raise failure
-            kind = (
-                CertificateExpired
-                if any(map(is_certificate_date_error, failures))
-                else ConnectionFailed
-            )
-            raise kind(f"no node could be reached: {'; '.join(map(str, failures))}")
+            self.outage.unreachable()
+            problem = f"no node could be reached: {'; '.join(map(str, failures))}"
+            if any(map(is_certificate_date_error, failures)):
+                raise CertificateExpired(problem)
+            raise ConnectionFailed(problem + self.outage.advice)
         self._last_used = found.address
         return found
 
@@ -405,6 +409,7 @@ class ConnectionPool(ABC):
                 self.on_login_refused()
             self._avoid(address, AVOID_US)
             raise
+        self.outage.end()
         self._avoid_until.pop(address, None)
         self._connections[address] = connection
         connection.on_alert = self._probe
@@ -476,6 +481,7 @@ class ConnectionPool(ABC):
     async def close(self, *, goodbye: bool = True) -> None:
         """Close all connections. With `goodbye`, the nodes requeue this client's messages at once."""
         self.is_closed = True
+        self.outage.end()
         self._discovery.stop()
         for opening in list(self._opening.values()):
             opening.cancel()

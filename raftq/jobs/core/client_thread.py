@@ -10,7 +10,9 @@ from typing import Any, TypeVar
 from raftq.client.blocking.client import BaseBlockingClient
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.client import BaseClient
+from raftq.client.lifetime import announce_outages
 from raftq.env.threads import Promise
+from raftq.errors import ConnectionFailed
 from raftq.federation.client import BaseFederatedClient
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage
@@ -32,6 +34,7 @@ class ClientThread(BaseBlockingClient[Any]):
         else:
             options = {**options, "cluster_options": cluster_options}
             super().__init__(partial(BaseFederatedClient, url, BlockingFederatedMessage, **options))
+        announce_outages(self._inner)
 
     @property
     def client(self) -> Any:
@@ -39,10 +42,17 @@ class ClientThread(BaseBlockingClient[Any]):
         return self._inner
 
     def run(self, work: Coroutine[Any, Any, Result]) -> Result:
-        return self._bridge.run(work)
+        try:
+            return self._bridge.run(work)
+        except ConnectionFailed as error:
+            # The text has each node's error. The frames of the retries would only bury it.
+            raise error.with_traceback(None) from None
 
     async def run_async(self, work: Coroutine[Any, Any, Result]) -> Result:
-        return await self._bridge.run_async(work)
+        try:
+            return await self._bridge.run_async(work)
+        except ConnectionFailed as error:
+            raise error.with_traceback(None) from None
 
     def start(self, work: Coroutine[Any, Any, Result]) -> Promise[Result]:
         return self._bridge.start(work)

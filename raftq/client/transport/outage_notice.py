@@ -1,0 +1,58 @@
+"""Logs that a client waits for its cluster, once for each outage."""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import Final
+
+from raftq.client.transport.url import Address
+from raftq.env.network import parse_ip
+
+_SILENT_SECONDS: Final = 1.5
+"""How long the nodes may neither accept nor refuse a connection before the notice."""
+
+_SHORT_WAIT_SECONDS: Final = 2.0
+"""A call with no more time than this soon raises its own error, or is a refresh in the background."""
+
+_log: Final = logging.getLogger("raftq.client")
+
+
+class OutageNotice:
+    """Follows the attempts of a client without any connection. It is silent unless `is_enabled`."""
+
+    def __init__(self, addresses: Sequence[Address]) -> None:
+        self.is_enabled = False
+        self._addresses = addresses
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_logged = False
+
+    @property
+    def advice(self) -> str:
+        """The end of a sentence that says that no node responds."""
+        if self.is_enabled and all(map(_is_local, self._addresses)):
+            return "; is `raftq dev` running?"
+        return ""
+
+    def dialing(self, seconds: float) -> None:
+        """Note that a call begins to wait for a connection, for up to this long."""
+        if self.is_enabled and seconds > _SHORT_WAIT_SECONDS and self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(_SILENT_SECONDS, self.unreachable)
+
+    def unreachable(self) -> None:
+        """Log the notice if a call is waiting."""
+        if self._timer is not None and not self._is_logged:
+            self._is_logged = True
+            nodes = ", ".join(map(str, self._addresses))
+            _log.warning("waiting for the raftq cluster at %s%s", nodes, self.advice)
+
+    def end(self) -> None:
+        """Note that a node has responded, or that the client is closed."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+        self._is_logged = False
+
+
+def _is_local(address: Address) -> bool:
+    ip = parse_ip(address.host)
+    return address.host == "localhost" if ip is None else ip.is_loopback or ip.is_unspecified

@@ -1,0 +1,52 @@
+"""Tells an `on_failure` which job has failed, and why.
+
+That travels in the body of its call, so it is encrypted with the arguments, and older workers ignore it.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftq.calls.format import Call, FailedJob, encode
+from raftq.jobs.core.queues import Outgoing
+
+_ERROR_LENGTH_MAX: Final = 1_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Failure:
+    """The job that an `on_failure` follows; see `Context.failure`.
+
+    Attributes:
+        job_id: Its id, for `Jobs.get` and `raftq job show`.
+        task: The name of its task.
+        error: The type and text of its last exception, cut to at most 1,000 characters.
+    """
+
+    job_id: str
+    task: str
+    error: str
+
+
+def failure_in(call: Call) -> Failure | None:
+    """Return the failure that has led to this call, if it names one."""
+    failed = call.failed_job
+    return None if failed is None else Failure(**failed)
+
+
+def with_failure(outgoing: Outgoing, failure: Failure, bytes_max: int) -> Outgoing:
+    """Add as much of the failure to a call as fits into a body of this size.
+
+    The arguments come first: a call that its queue refuses would keep the failed job in flight for ever.
+    """
+    error = failure.error[:_ERROR_LENGTH_MAX]
+    while True:
+        failed = FailedJob(job_id=failure.job_id, task=failure.task, error=error)
+        call = replace(outgoing.call, failed_job=failed)
+        body = encode(call)
+        if len(body) <= bytes_max:
+            return outgoing._replace(call=call, body=body)
+        if not error:
+            return outgoing
+        error = error[: len(error) // 2]
