@@ -11,6 +11,7 @@ from raftq.backoff import Backoff
 from raftq.calls.format import MalformedTask, decode
 from raftq.calls.ids import JobId, not_found
 from raftq.client.administration.message_status import UNKNOWN
+from raftq.client.administration.waking import PARKED_REASON, Waker
 from raftq.client.client import BaseClient
 from raftq.client.held import Held, HeldMessages
 from raftq.client.producing.receipts import Receipt
@@ -119,6 +120,17 @@ class ClusterJob:
             return bool(await self._client.cancel(self._job_id.queue, self._receipt, ready=True))
         except QueueNotFound:
             return False
+
+    async def run_now(self) -> bool:
+        if self._receipt is None:
+            return False
+        try:
+            [outcome] = await Waker(self._client, self._job_id.queue).wake([self._receipt])
+        except QueueNotFound:
+            return False
+        if outcome.state == "parked":
+            raise InvalidArgument(f"the job {self.id} cannot run now: {PARKED_REASON}")
+        return outcome.is_woken
 
     async def wait(self, seconds: float | None) -> Ending:
         limit = None if seconds is None else max(seconds + _LAST_LOOK_SECONDS, _LOOK_SECONDS_MIN)

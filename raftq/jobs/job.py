@@ -27,6 +27,7 @@ class Tracker(Protocol):
 
     async def status(self) -> MessageStatus: ...
     async def cancel(self) -> bool: ...
+    async def run_now(self) -> bool: ...
 
     async def wait(self, seconds: float | None) -> Ending:
         """Raises: Timeout."""
@@ -124,6 +125,23 @@ class Job(Generic[Result_co]):
     async def acancel(self) -> bool:
         """The async form of `cancel`."""
         return await self._backend.run_async(self._tracker.cancel())
+
+    def run_now(self) -> bool:
+        """Make the job ready if it is scheduled or waits for a retry, and return whether that has ended a wait.
+
+        The job keeps its id, its failures and its expiry, and still follows the earlier jobs of its key.
+        The first use raises the queue's group to feature level 8.
+
+        Raises:
+            AccessDenied: The user lacks the `manage` permission on the queue.
+            InvalidArgument: The queue has timestamp order or SQS semantics, or the job is due in over nine years.
+            UnsupportedVersion: The cluster is below feature level 8.
+        """
+        return self._backend.run(self._tracker.run_now())
+
+    async def arun_now(self) -> bool:
+        """The async form of `run_now`."""
+        return await self._backend.run_async(self._tracker.run_now())
 
     def _value(self, ending: Ending) -> Result_co:
         task = self._tasks.get(self.task)

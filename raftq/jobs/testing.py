@@ -21,6 +21,7 @@ from raftq.jobs.absorbing import (
     QueueRules,
     Terms,
     choose_job,
+    has_been_run_early,
     may_be_overtaking,
     originals_in_batch,
 )
@@ -92,6 +93,7 @@ class _RecordedJob:
         tasks: Registry,
         send_on_failure: Callable[[Outgoing, Failure], None],
         discards_expired: bool,
+        can_run_early: bool,
     ) -> None:
         self.id = str(job_id)
         self._job_id = job_id
@@ -110,6 +112,7 @@ class _RecordedJob:
         self._task = task
         self._attempts_max = attempts_max
         self._send_on_failure = send_on_failure
+        self._can_run_early = can_run_early
         self._failures = 0
         self._outcome: Outcome | None = None
         self._expires_at = (outgoing.call.run_after or time.time()) + (outgoing.expires or math.inf)
@@ -132,6 +135,17 @@ class _RecordedJob:
         if self.now.state in _WAITING:
             self.now = MessageStatus("discarded", "cancelled")
         return self.now.reason == "cancelled"
+
+    async def run_now(self) -> bool:
+        if not self._can_run_early:
+            raise InvalidArgument(
+                "a queue with timestamp order or SQS semantics cannot run a job early"
+            )
+        self._expire_if_due()
+        if self.now.state != "delayed":
+            return False
+        self.now = MessageStatus("ready", "", self.now.error, self.now.delivery_count)
+        return True
 
     async def wait(self, seconds: float | None) -> Ending:
         del seconds  # Nothing would run the job meanwhile.
@@ -344,7 +358,7 @@ class RecordingBackend:
         position = choose_job([each for each, _ in earlier], terms, queue)
         if position is not None:
             _, job = earlier[position]
-            if job.now.state in _WAITING:
+            if job.now.state in _WAITING and not has_been_run_early(job.now, terms):
                 return job
         job = self._record(outgoing)
         earlier.appendleft((terms, job))
@@ -373,6 +387,8 @@ class RecordingBackend:
             tasks=self._tasks,
             send_on_failure=self._send_on_failure,
             discards_expired=options.get("on_expiry") == "discard",
+            can_run_early=options.get("ordering") != "timestamp"
+            and options.get("semantics") != "sqs",
         )
         self.recorded.calls.append(
             RecordedCall(
