@@ -25,6 +25,8 @@ from raftq.sim.checks.coverage import (
     REMOVAL,
     RESTORE,
     SCALING,
+    WAKES,
+    WAKING,
     WITH_FILTERS,
     Pair,
 )
@@ -44,6 +46,7 @@ from raftq.sim.workloads.removing import SIZE_LIMITS, RemovalLoad
 from raftq.sim.workloads.samples import LINKED, SampleLoad
 from raftq.sim.workloads.side_load import SideLoad, watched
 from raftq.sim.workloads.topic import TopicLoad
+from raftq.sim.workloads.waking import WakeLoad
 
 WORKLOAD_TURNS: Final = (APPENDS, PIPELINE, REMOVAL, LIMITS, REMOVAL, PIPELINE, None)
 ACTION_TURNS: Final = (*ON_A_COPY, None, None, *ON_A_COPY, None, None, None)
@@ -57,6 +60,8 @@ ERASURE_TURNS: Final = (False, True, True)
 """Whether the nodes erase, in a run with `REMOVAL`."""
 FILTER_TURNS: Final = (*(False, True) * 6, False)
 """The other runs keep the paths tested that a partition leaves with its first filter."""
+WAKES_ONE_IN: Final = 3
+"""The first wake raises a group's feature level, so the other runs keep the lower levels tested."""
 ERASE_SECONDS: Final = 12
 FOCUSED_ERASE_SECONDS: Final = 4
 """Each round takes snapshots in every group, so a short period makes a run much slower."""
@@ -82,6 +87,8 @@ class Crossing(NamedTuple):
     """Whether the main workload and the samples have filtered subscriptions, and a topic is added."""
     is_deep: bool = False
     """Whether the bounds are small, and queues are added that go beyond them."""
+    has_wakes: bool = False
+    """Whether delayed messages of all queues are woken early."""
 
 
 def draw_crossing(seed: int) -> Crossing:
@@ -96,6 +103,7 @@ def draw_crossing(seed: int) -> Crossing:
         erase_within=ERASE_SECONDS if workload == REMOVAL and _erases(seed) else 0,
         has_filters=FILTER_TURNS[seed % len(FILTER_TURNS)],
         is_deep=is_deep(seed),
+        has_wakes=generator(seed, "has wakes").randrange(WAKES_ONE_IN) == 0,
     )
 
 
@@ -106,7 +114,12 @@ def _erases(seed: int) -> bool:
 def draw_focused_crossing(seed: int, workload: str) -> Crossing:
     """For a run that was asked to have this workload. It has further mishaps, and thorough checks."""
     crossing = draw_crossing(seed)._replace(
-        workload=workload, is_thorough=True, erase_within=0, has_filters=False, is_deep=False
+        workload=workload,
+        is_thorough=True,
+        erase_within=0,
+        has_filters=False,
+        is_deep=False,
+        has_wakes=False,
     )
     if workload == REMOVAL and _erases(seed):
         return crossing._replace(erase_within=FOCUSED_ERASE_SECONDS)
@@ -129,6 +142,8 @@ def next_seed_for(pair: Pair, first: int) -> int:
 def _allows(seed: int, pair: Pair) -> bool:
     crossing = draw_crossing(seed)
     if (pair.subject in WITH_FILTERS or pair.action == FILTERING) and not crossing.has_filters:
+        return False
+    if (pair.subject == WAKES or pair.action == WAKING) and not crossing.has_wakes:
         return False
     if pair.subject == DEEP and not crossing.is_deep:
         return False
@@ -200,6 +215,11 @@ class Crossings:
             self._loads.append(pipeline)
             twin = pipeline.twin
         own = {queue: [load.name] for load in self._loads for queue in load.queues}
+        if crossing.has_wakes:
+            names = [*workloads, *own]
+            self._loads.append(
+                WakeLoad(cluster, generator(seed, "wakes"), names, self.history.queues)
+            )
         sites = Sites(cluster, seed, tuning)
         effects = ChainMap(*(load.effects for load in self._loads))
         subjects = Subjects({**workloads, **own}, LINKED, twin, effects)

@@ -1,7 +1,7 @@
 """Finds out whether raftq refuses a pair of a queue option and an action, by asking a simulated cluster.
 
 A request is refused up front if it raises at once, and the same request without the option succeeds.
-Only an upgrade and a move begin with a request about one queue. The other actions take all queues as
+Only an upgrade, a move and a wake begin with a request about one queue. The other actions take all queues as
 they are, so they count as refused only if such a queue cannot be used at all.
 """
 
@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
+from raftq.client.administration.waking import Waker
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import KEY_BYTES, Keyring
 from raftq.errors import InvalidArgument, NotInstalled, UnsupportedVersion
@@ -17,7 +18,7 @@ from raftq.host.tuning import DEFAULT_TUNING
 from raftq.limits import FEATURE_LEVEL
 from raftq.queue_options import OPTIONS
 from raftq.sim.backups.sites import OPERATOR, Command
-from raftq.sim.checks.coverage import MOVE, UPGRADE, Pair
+from raftq.sim.checks.coverage import MOVE, UPGRADE, WAKING, Pair
 from raftq.sim.deployment.setup import Setup
 from raftq.sim.operators.site import Site
 from raftq.sim.run import simulation
@@ -54,6 +55,8 @@ async def _refused(pairs: list[Pair], client: AsyncClient) -> set[Pair]:
         if (options := next(smallest_with(pair.subject), None)) is None:
             continue
         without = {name: value for name, value in options.items() if name != pair.subject}
+        if pair.action == WAKING:
+            without = {}  # An option of timestamp order is refused together with that order.
         is_refused = await _is_refused(client, next(names), options, pair.action)
         if is_refused and not await _is_refused(client, next(names), without, pair.action):
             found.add(pair)
@@ -67,6 +70,11 @@ async def _is_refused(client: AsyncClient, name: str, options: Options, action: 
         await client.create_queue(name, **options)
     except (NotInstalled, UnsupportedVersion):
         return True
+    if action == WAKING:
+        try:
+            await Waker(client, name).check()
+        except InvalidArgument:
+            return True
     if action == MOVE:
         home = (await client.describe_queue(name)).partitions[0].group
         target = next(group for group in _GROUPS if group != home)

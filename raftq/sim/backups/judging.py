@@ -32,6 +32,8 @@ from raftq.sim.checks.coverage import (
     PROMOTION,
     TOPIC,
     UPGRADE,
+    WAKES,
+    WAKING,
     Pair,
     pairs_of,
 )
@@ -152,6 +154,8 @@ class Judge:
             queue = self._history.queues[name]
             if (name, FILTERS) in self.subjects.effects:
                 self.pairs |= pairs_of(FILTERING, check.config, ())
+            if (name, WAKES) in self.subjects.effects:
+                self.pairs |= pairs_of(WAKING, check.config, ())
             for event in self._history.events[queue.queue] + compactions[name]:
                 if any(map(event.has_met, check.judged)):
                     # Every effect needs a recent feature level, so it may have to wait for the upgrade.

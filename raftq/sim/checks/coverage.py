@@ -21,7 +21,9 @@ ON_A_COPY: Final = (RESTORE, PROMOTION, RECOVERY)
 ACTIONS: Final = (MOVE, SCALING, UPGRADE, COMPACTION, *ON_A_COPY)
 FILTERING: Final = "filtering"
 """A further column for options: a subscription of such a queue has filtered out a message."""
-OPTION_ACTIONS: Final = (*ACTIONS, FILTERING)
+WAKING: Final = "waking"
+"""Another: a delayed message of such a queue has been woken."""
+OPTION_ACTIONS: Final = (*ACTIONS, FILTERING, WAKING)
 
 MESSAGING: Final = "messaging"
 OLD_MESSAGES: Final = "old messages"
@@ -48,6 +50,9 @@ GRANTS: Final = "subscription grants"
 WITH_FILTERS: Final = (TOPIC, FILTERS, GROWTH, RETURNS, GRANTS)
 """The workload that a run with filters adds, and that run's effects, which count like `EFFECTS`."""
 
+WAKES: Final = "woken messages"
+"""The effect of `WakeLoad`, which counts like `EFFECTS`."""
+
 WORKLOADS: Final = (
     MESSAGING,
     OLD_MESSAGES,
@@ -59,6 +64,7 @@ WORKLOADS: Final = (
     DEEP,
     *EFFECTS,
     *WITH_FILTERS,
+    WAKES,
 )
 
 REFUSED: Final = "refused"

@@ -9,7 +9,7 @@ Rules
 
 1. At most one delivery holds a message, and only the holder can settle it. A tick ends deliveries
    whose deadline has passed.
-2. No message is delivered before it is due, after a tick has expired it, or after it has ended.
+2. No message is delivered before it is due or woken, after a tick has expired it, or after it has ended.
    Each delivery increments its delivery count. `key_order.py` checks per-key order.
 3. Within the deduplication window, only the first message with a dedup id is delivered.
 4. A queue never exceeds its message limit, and a cursor never moves back.
@@ -43,6 +43,7 @@ from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.reader import decode
 from raftq.queue.commands.removal import RemoveMessages
 from raftq.queue.commands.retention import Expire
+from raftq.queue.commands.wake import Wake
 from raftq.queue.config import BY_KEY, REJECT
 from raftq.queue.consuming.leases import OK
 from raftq.queue.machine import QueueMachine
@@ -62,6 +63,7 @@ from raftq.sim.checks.partition_model import (
     Subscription,
 )
 from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.wakes import apply_wake
 
 DeliveredOffset = tuple[int, int]
 """Delivery and offset."""
@@ -125,6 +127,7 @@ class QueueModel:
             leases.TakeLeases: self._lease,
             leases.SettleLeases: self._settle_leases,
             Cancel: self._cancel,
+            Wake: self._wake,
             SetCursor: self._set_cursor,
             SetLead: self._set_lead,
             Expire: self._expire,
@@ -580,6 +583,9 @@ class QueueModel:
         if uncertain and reply.count > len(waiting):
             partition.maybe_cancelled.add(uncertain, reply.count - len(waiting) - before)
         partition.undeliverable |= dict.fromkeys(waiting, "cancelled")
+
+    def _wake(self, _: Meta, command: Wake, reply: Any) -> None:
+        apply_wake(self.partitions[command.queue, command.partition], command, reply)
 
     def _expire(self, _: Meta, command: Expire, _reply: object) -> None:
         for queue, number, offset in command.bounds:
