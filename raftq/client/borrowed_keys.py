@@ -9,3 +9,8 @@ from raftq.client.client import BaseClient
 def borrow_key(client: BaseClient[Any], queue: str, lenders: Iterable[str]) -> None:
     """See `Keyring.borrow`. A forked child has a new keyring, so call this before each send."""
     client._router.keyring.borrow(queue, lenders)  # noqa: SLF001 - a part of the client, outside its public API.
+
+
+def names_with_keys(client: BaseClient[Any]) -> set[str]:
+    """Return the queues for which the client has a key, of their own or borrowed."""
+    return client._router.keyring.names()  # noqa: SLF001

@@ -145,6 +145,9 @@ class Keyring:
         """Whether a key was given under this queue's name."""
         return queue in self._sealing
 
+    def names(self) -> set[str]:
+        return self._sealing.keys() - {"*"}
+
     def borrow(self, queue: str, lenders: Iterable[str]) -> None:
         """Encrypt a queue that has no key with the one that all `lenders` use, if there is such a key."""
         numbers = {self._sealing[name] for name in lenders}

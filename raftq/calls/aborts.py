@@ -1,0 +1,106 @@
+"""Asks for the abort of a job, without the application's code.
+
+A waiting job is cancelled. For one that a worker holds, a record goes to the log of aborts, which
+workers follow. From then on they finish the abort, even if the process that asked for it dies.
+"""
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Final, Literal
+
+from raftq.backoff import Backoff
+from raftq.calls.job_logs import (
+    ABORTS_LOG,
+    Application,
+    JobLog,
+    JobRecord,
+    JobRef,
+    find_application,
+)
+from raftq.calls.seen import WAITING, SeenJob
+from raftq.client.administration.message_status import UNFINISHED
+from raftq.client.client import BaseClient
+from raftq.client.producing.receipts import Receipt
+from raftq.endings import CANCELLED
+from raftq.errors import Conflict, RaftqError
+
+AbortState = Literal["cancelled", "requested", "ended"]
+"""A "requested" job may still be running. An "ended" one has succeeded, died or expired first."""
+
+ABORTABLE: Final = (*WAITING, "running")
+WAIT_SECONDS: Final = 3.0
+
+_LOOK_SECONDS: Final = Backoff(first=0.02, limit=0.25)
+
+AbortLog = JobLog[JobRecord]
+
+
+def abort_log(client: BaseClient[Any], application: Application) -> AbortLog:
+    return JobLog(client, application, ABORTS_LOG, JobRecord)
+
+
+async def abort_job(
+    client: BaseClient[Any], job: SeenJob, *, seconds: float | None = WAIT_SECONDS
+) -> AbortState:
+    """Abort a job that a tool has found, and wait this long for it to stop. Raises: RaftqError."""
+    if job.state not in ABORTABLE:
+        return "cancelled" if job.state == "cancelled" else "ended"
+    log = abort_log(client, await find_application(client, job.place.queue))
+    return await abort(log, JobRef.of_seen(job), job.held.receipt, seconds=seconds)
+
+
+async def is_abort_pending(client: BaseClient[Any], job: SeenJob) -> bool:
+    """Return whether the job's abort was requested, and it has not ended yet. Raises: RaftqError."""
+    if job.state not in ABORTABLE or not job.detail.delivery_count:
+        return False
+    log = abort_log(client, await find_application(client, job.place.queue))
+    return await log.record_of(JobRef.of_seen(job)) is not None
+
+
+async def abort(
+    log: AbortLog, job: JobRef, receipt: Receipt, *, seconds: float | None
+) -> AbortState:
+    """Abort the job with this receipt, and wait this long for it to stop. Raises: RaftqError."""
+    client, queue = log.client, job.place.queue
+    [status] = await client.message_status(queue, receipt)
+    if status.state not in UNFINISHED:
+        return "cancelled" if status.reason == CANCELLED else "ended"
+    # This also refuses a user who may not cancel the job, before anything is written.
+    if await client.cancel(queue, receipt, ready=True):
+        if status.delivery_count:  # An attempt that has lost its message may still be running.
+            with suppress(RaftqError):
+                await _store_request(log, job)
+        return "cancelled"
+    await _store_request(log, job)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            return await _wait_for_end(client, queue, receipt)
+    return "requested"
+
+
+async def _store_request(log: AbortLog, job: JobRef) -> None:
+    found = await log.provide(await log.client.get_queue(job.place.queue))
+    version = None
+    while True:
+        try:
+            await log.write(found, JobRecord(job=job), version=version)
+        except Conflict as conflict:  # Its version saves a read, which needs another grant.
+            [version] = conflict.versions.values()
+        else:
+            return
+
+
+async def _wait_for_end(client: BaseClient[Any], queue: str, receipt: Receipt) -> AbortState:
+    """Cancel the job if it returns to its queue, since its worker may be unable to."""
+    pauses = _LOOK_SECONDS.pauses()
+    while True:
+        await asyncio.sleep(next(pauses))
+        try:
+            [status] = await client.message_status(queue, receipt)
+            if status.state not in UNFINISHED:
+                return "cancelled" if status.reason == CANCELLED else "ended"
+            if status.state != "in_flight" and await client.cancel(queue, receipt, ready=True):
+                return "cancelled"
+        except RaftqError as error:
+            if not error.retriable:
+                raise

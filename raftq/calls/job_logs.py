@@ -1,0 +1,223 @@
+"""The logs of aborts and of progress. Each keeps one record for a job, under the job's position.
+
+Rules:
+1. The first write creates a log, so an application that uses neither has none.
+2. A record counts only for the call that it names. Positions recur in a queue that is created again.
+3. Retention removes every record. Workers renew those of jobs that can still run.
+"""
+
+import hashlib
+import json
+import shlex
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
+
+import msgspec
+
+from raftq.calls.format import Call, call_id
+from raftq.calls.reading import call_in
+from raftq.calls.seen import RESULTS_LOG, Place, SeenJob
+from raftq.client import tracing
+from raftq.client.borrowed_keys import borrow_key, names_with_keys
+from raftq.client.client import BaseClient
+from raftq.client.held import Held, HeldMessages
+from raftq.client.message import BaseMessage
+from raftq.client.results import QueueSummary
+from raftq.endings import FORMER_DEAD_LETTERS
+from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
+
+ABORTS_LOG: Final = "raftq-aborts"
+PROGRESS_LOG: Final = "raftq-progress"
+APPLICATION_LOGS: Final = (RESULTS_LOG, ABORTS_LOG, PROGRESS_LOG)
+"""The names of an application's logs, after its prefix. They hold no jobs."""
+
+APPLICATION_LABEL: Final = "raftq-jobs"
+"""The label of a queue that `Jobs` has created. Its value is the `queue_prefix`."""
+PREFIX_LABEL: Final = "raftq-prefix"
+"""A worker gives this label to its other queues, so that tools find the application's logs."""
+
+_RETAIN_SECONDS: Final = 7 * 86_400
+_HELD_STATES: Final = frozenset({"ready", "delayed", "in_flight", "dead"})
+
+
+class JobRef(msgspec.Struct, frozen=True):
+    """Names one job, also after a restore. `call` is a digest, because a job's id gives access to it."""
+
+    place: Place
+    call: str
+    sent_at: float
+
+    @classmethod
+    def of(cls, call: Call, message: BaseMessage) -> Self:
+        return cls(place_of(message), call_digest(call_id(call, message)), message.timestamp)
+
+    @classmethod
+    def of_message(cls, message: BaseMessage) -> Self | None:
+        call = call_in(message.body)
+        return None if call is None else cls.of(call, message)
+
+    @classmethod
+    def of_seen(cls, job: SeenJob) -> Self:
+        return cls(job.place, call_digest(job.call_id), job.held.message.timestamp)
+
+
+class JobRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """What the records of both logs have. They are stored as JSON."""
+
+    job: JobRef
+    has_ended: bool = False
+    """The job needs no renewal, which saves asking its queue."""
+
+
+Record = TypeVar("Record", bound=JobRecord)
+
+
+class Application(NamedTuple):
+    """What decides the names and the encryption of an application's logs."""
+
+    prefix: str
+    is_encrypted: bool = False
+    queues_with_keys: Sequence[str] = ()
+
+
+class JobLog(Generic[Record]):
+    """One of the two logs. Its methods raise `RaftqError`."""
+
+    def __init__(
+        self, client: BaseClient[Any], application: Application, name: str, kind: type[Record]
+    ) -> None:
+        self.client = client
+        self.name = application.prefix + name
+        self._application = application
+        self._kind = kind
+
+    async def find(self) -> QueueSummary | None:
+        """Return the log if it exists. A prefix may leave no room for its name."""
+        with suppress(QueueNotFound, InvalidQueueName):
+            return await self.client.get_queue(self.name)
+        return None
+
+    async def provide(self, queue: QueueSummary) -> QueueSummary:
+        """Return the log, ready for the record of a job in this queue."""
+        found = await self.find() or await self._create(queue)
+        if not found.config.get("index_keys"):
+            raise InvalidArgument(
+                f"the log {self.name!r} lacks index_keys; delete it, or use another queue_prefix"
+            )
+        return found
+
+    async def _create(self, queue: QueueSummary) -> QueueSummary:
+        is_encrypted = self._application.is_encrypted or bool(queue.config.get("encrypted"))
+        try:
+            return await self.client.create_queue(
+                self.name,
+                index_keys=True,
+                keep_last=1,
+                forget_keys=True,
+                retain_seconds=_RETAIN_SECONDS,
+                encrypted=is_encrypted,
+                exist_ok=True,
+            )
+        except AccessDenied as error:
+            flags = "--index-keys --keep-last 1 --forget-keys --retain-seconds 7d"
+            if is_encrypted:
+                flags += " --encrypted"
+            raise AccessDenied(
+                f"the log {self.name!r} does not exist, and this user may not create it; an "
+                f"administrator can run `raftq queue create {shlex.quote(self.name)} {flags}`"
+            ) from error
+
+    async def read(self, place: Place) -> tuple[Record | None, int | None]:
+        """Return the record at a position, which may be another job's, and its version."""
+        try:
+            history = await self.client.read_key(self.name, _key(place), limit=1, reverse=True)
+        except (QueueNotFound, InvalidQueueName):
+            return None, None
+        record = self.decode(history.messages[0]) if history.messages else None
+        return record, history.version
+
+    async def record_of(self, job: JobRef) -> Record | None:
+        record, _ = await self.read(job.place)
+        return record if record is not None and record.job == job else None
+
+    async def write(self, log: QueueSummary, record: Record, *, version: int | None) -> int | None:
+        """Replace the record that has this version, and return the new version.
+
+        Raises: Conflict, or QueueNotFound if `log` was replaced, perhaps by one without encryption.
+        """
+        if log.config.get("encrypted"):
+            self._borrow_key()
+        key = _key(record.job.place)
+        body = json.dumps(msgspec.to_builtins(record), separators=(",", ":")).encode()
+        [receipt] = await tracing.nested(
+            lambda: self.client.append(
+                self.name,
+                [body],
+                keys=key,
+                expected_versions={key: version},
+                expected_queue_id=log.id,
+            )
+        )
+        return receipt.version
+
+    def _borrow_key(self) -> None:
+        """A log without a key of its own takes that of the log of results."""
+        known = names_with_keys(self.client)
+        results = self._application.prefix + RESULTS_LOG
+        lenders = [results] if results in known else self._application.queues_with_keys
+        borrow_key(self.client, self.name, known.intersection(lenders))
+
+    def decode(self, message: BaseMessage) -> Record | None:
+        """Return None for what another program has written."""
+        with suppress(ValueError, RecursionError):
+            return msgspec.convert(json.loads(message.body), self._kind)
+        return None
+
+
+def _key(place: Place) -> bytes:
+    return f"{place.queue}:{place.partition}:{place.offset}".encode()
+
+
+def place_of(message: BaseMessage) -> Place:
+    return Place(message.queue, message.partition, message.offset)
+
+
+def call_digest(text: str) -> str:
+    return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()[:32]
+
+
+def labeled_prefix(queue: QueueSummary) -> str | None:
+    labels = queue.options.get("labels", {})
+    return labels.get(PREFIX_LABEL, labels.get(APPLICATION_LABEL))
+
+
+async def find_application(client: BaseClient[Any], queue: str) -> Application:
+    """Find a queue's application by its label, or else by the log with the longest prefix that fits."""
+    queues = {each.name: each for each in await client.list_queues()}
+    prefix = labeled_prefix(queues[queue]) if queue in queues else None
+    if prefix is None or not queue.startswith(prefix):
+        prefixes = [
+            name.removesuffix(log)
+            for name in queues
+            for log in APPLICATION_LOGS
+            if name.endswith(log)
+        ]
+        prefix = max(filter(queue.startswith, prefixes), key=len, default="")
+    with_keys = [name for name in names_with_keys(client) if name.startswith(prefix)]
+    return Application(prefix, queues_with_keys=[queue] if queue in with_keys else with_keys)
+
+
+async def held_job(client: BaseClient[Any], job: JobRef) -> Held | None:
+    """Return the job's message if it can still run, be it after a redrive. Raises: RaftqError."""
+    queue, partition, offset = job.place
+    found: list[Held] = []
+    with suppress(QueueNotFound):
+        messages = await HeldMessages.open(client, queue)
+        if not 0 <= partition < messages.partitions:
+            return None
+        detail = await messages.detail_at(partition, offset)
+        if detail.state in _HELD_STATES and detail.reason not in FORMER_DEAD_LETTERS:
+            async for step in messages.read(partition, [detail]):
+                found += step.found
+    return next((held for held in found if JobRef.of_message(held.message) == job), None)
