@@ -134,7 +134,7 @@ class Job(Generic[Result_co]):
 
         Raises:
             AccessDenied: The user lacks the `manage` permission on the queue.
-            InvalidArgument: The queue has timestamp order or SQS semantics, or the job is due in over nine years.
+            InvalidArgument: The queue has timestamp order or SQS semantics, or the job's delay is over nine years.
             UnsupportedVersion: The cluster is below feature level 8.
         """
         return self._backend.run(self._tracker.run_now())

@@ -305,7 +305,11 @@ def jobs_to_change(site, queue):
         dead = task.enqueue()
         [message] = site.admin.receive(queue, wait=5)
         message.nack(reject=True)
-        return {"/ui/jobs/job/retry": dead.id, "/ui/jobs/job/cancel": task.enqueue().id}
+        return {
+            "/ui/jobs/job/retry": dead.id,
+            "/ui/jobs/job/run": task.using(delay=900).enqueue().id,
+            "/ui/jobs/job/cancel": task.enqueue().id,
+        }
 
 
 def test_every_action_needs_its_token_and_a_permission(site, name):

@@ -50,6 +50,7 @@ from raftq.queue.commands.retention import (
 )
 from raftq.queue.commands.sweep import Sweep, encode_sweep
 from raftq.queue.commands.tenant import Tenant, encode_open_as
+from raftq.queue.commands.wake import Wake, encode_wake
 from raftq.queue.config import QueueConfig
 from raftq.queue_options import SubscriptionSpec
 
@@ -143,6 +144,7 @@ HEADERS = {
     "subscribe_filtered": commands.encode_subscribe(
         BY, queue=7, partition=3, subscription="a", start="latest", filter='{"h":[1]}'
     ),
+    "wake": encode_wake(Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1)))),
     "set_erasure": removal.encode_set_erasure(2**40),
     "clean_up": encode_clean_up(CleanUp(((2, 9),))),
     "release_history": encode_release_history(RELEASE),
@@ -205,6 +207,7 @@ MEANINGS = {
     "remove_messages": REMOVAL,
     "forget_keys": removal.ForgetKeys(7, 3, 2, ((2**63, 2**40), (5, 6))),
     "subscribe_filtered": commands.Subscribe(BY, 7, 3, "a", "latest", 0, '{"h":[1]}'),
+    "wake": Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1))),
     "set_erasure": removal.SetErasure(2**40),
     "clean_up": CleanUp(((2, 9),)),
     "release_history": RELEASE,

@@ -10,6 +10,7 @@ from support.server_moves import call, cancel, finished, groups_of, held_at_fenc
 from support.server_world import World
 
 from raftq import AsyncClient
+from raftq.client.administration.waking import Waker
 from raftq.embedded.metrics import metrics_page
 from raftq.errors import Busy, Throttled
 from raftq.placement.partitioner import partition_for
@@ -83,6 +84,7 @@ async def unsettled(client, name, _):
 
 OPERATIONS = {
     "cancel": lambda client, name, delayed: client.cancel(name, list(delayed)),
+    "wake": lambda client, name, delayed: Waker(client, name).wake(list(delayed)),
     "subscribe": lambda client, name, _: client.subscribe(name, "new", start="earliest"),
     "subscribe-at": lambda client, name, _: client.subscribe(name, "new", start=2),
     "unsubscribe": lambda client, name, _: client.unsubscribe(name, "audit"),

@@ -18,7 +18,7 @@ from raftq.errors import ProtocolError, QueueNotFound
 from raftq.limits import MAX_WOKEN_MESSAGES
 from raftq.wire import operations as ops
 
-PARKED_REASON: Final = "it is due in over nine years, like a mirror's copy of a cancelled job"
+PARKED_REASON: Final = "its delay is over nine years, like a mirror's copy of a cancelled job"
 
 
 class WakeOutcome(NamedTuple):

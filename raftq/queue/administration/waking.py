@@ -7,7 +7,6 @@ subscription. A schedule belongs to the partition, so a scheduled message wakes 
 from typing import Final
 
 from raftq.errors import InvalidArgument
-from raftq.limits import DELAY_MICROS_MAX
 from raftq.machine import Applied, Meta
 from raftq.queue.administration.tick import make_ready, requeue_retries
 from raftq.queue.commands.wake import Wake
@@ -20,11 +19,7 @@ from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.ranges import union
 
-HORIZON_MICROS: Final = DELAY_MICROS_MAX // 10 * 9
-"""A message that is scheduled further ahead is *parked*, and never woken.
-
-A mirror gives the copy of a cancelled message the longest delay until it has cancelled the copy too.
-"""
+_END_OF_TIME: Final = 1 << 64
 
 
 def refusal_for(partition: Partition, subscription: str) -> InvalidArgument | None:
@@ -42,7 +37,7 @@ def refusal_for(partition: Partition, subscription: str) -> InvalidArgument | No
     return None
 
 
-def wake(state: State, meta: Meta, command: Wake) -> Result[Woken]:
+def wake(state: State, _: Meta, command: Wake) -> Result[Woken]:
     partition = state.partitions.get((command.queue, command.partition))
     if partition is None:
         return Applied(no_partition(command.queue, command.partition))
@@ -53,7 +48,7 @@ def wake(state: State, meta: Meta, command: Wake) -> Result[Woken]:
     if command.delivery_count:
         ranges = _wake_retries(state, partition, subscription, command)
         return Applied(Woken(tuple(ranges)), subscription.available)
-    ranges = _take_scheduled(partition, subscription, command, meta.log_time + HORIZON_MICROS)
+    ranges = _take_scheduled(partition, subscription, command)
     if not ranges:
         return Applied(Woken(()))
     effects = make_ready(state, partition, ranges)
@@ -82,7 +77,7 @@ def _wake_retries(
 
 
 def _take_scheduled(
-    partition: Partition, subscription: Subscription, command: Wake, horizon: int
+    partition: Partition, subscription: Subscription, command: Wake
 ) -> list[tuple[int, int]]:
     """Remove from the schedule those of the command's messages that the subscription waits for."""
     schedule = partition.timers.scheduled
@@ -91,7 +86,7 @@ def _take_scheduled(
         first = min(max(start, subscription.start), stop)
         for low, high in subscription.finished.missing(first, stop):
             if schedule.waiting.overlaps(low, high):
-                taken += schedule.pop_within(low, high, horizon)
+                taken += schedule.pop_within(low, high, _END_OF_TIME)
     return taken
 
 

@@ -4,20 +4,30 @@ from typing import Final
 
 from raftq import levels
 from raftq.errors import InvalidArgument
+from raftq.host import Group
+from raftq.ids import Offset
+from raftq.limits import DELAY_MICROS_MAX
 from raftq.queue.administration.key_waits import behind_their_keys
 from raftq.queue.administration.queries import DELAYED, Standing, standings_at
-from raftq.queue.administration.waking import HORIZON_MICROS, refusal_for
+from raftq.queue.administration.waking import refusal_for
 from raftq.queue.commands.wake import Wake, encode_wake
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.ranges import union
 from raftq.server.admin.offsets import known_queue
+from raftq.server.replicas.batches import batch_at
 from raftq.server.routing.activation import activate
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import open_partition
 from raftq.wire import operations as ops
 
+_PARKED_MICROS: Final = DELAY_MICROS_MAX // 10 * 9
+"""A message that was sent with a longer delay is *parked*, and never woken.
+
+A mirror gives the copy of a cancelled message the longest delay until it has cancelled the copy too.
+The margin is for moves and restores, which shift due times.
+"""
 _WOKEN_TOGETHER: Final = 1_024
 """The messages of one command, counted once for each subscription, since they may wake in all."""
 
@@ -59,11 +69,10 @@ def _describe(call: ServerCall, fields: ops.WakeMessages) -> ops.WakeResult:
     partition, subscription = _open(call, fields["subscription"])
     standings = standings_at(partition, subscription, [offset for _, offset in fields["offsets"]])
     behind = set(behind_their_keys(partition, subscription, standings.values()))
-    log_time = call.context.environment.clock.wall() + call.group.raft.lead_micros()
     return {
         "messages": [
-            (offset, _state(standing, log_time), standing.delivery_count, offset in behind)
-            for offset, standing in standings.items()
+            (offset, _state(call.group, partition, each), each.delivery_count, offset in behind)
+            for offset, each in standings.items()
         ],
         "paused": partition.config.paused,
         "group": call.group.group,
@@ -71,8 +80,10 @@ def _describe(call: ServerCall, fields: ops.WakeMessages) -> ops.WakeResult:
     }
 
 
-def _state(standing: Standing, log_time: int) -> str:
-    is_scheduled = standing.state == DELAYED and not standing.delivery_count
-    if is_scheduled and standing.until > log_time + HORIZON_MICROS:
-        return "parked"
+def _state(group: Group, partition: Partition, standing: Standing) -> str:
+    """Raises: ReplicaDamaged."""
+    if standing.state == DELAYED and not standing.delivery_count:
+        stored = batch_at(group, partition.queue, partition.number, Offset(standing.start))
+        if standing.until - stored.log_time > _PARKED_MICROS:
+            return "parked"
     return standing.state

@@ -640,7 +640,7 @@ WAKE = Operation("wake", WakeMessages, WakeResult, "manage", "partition leader",
 """Makes those of the messages ready that are delayed after exactly `delivery_count` deliveries, so a repeat cannot
 skip the next backoff. Without `delivery_count` it changes nothing, and tells the counts. With 0, scheduled messages
 wake in every subscription, so a grant on one subscription is not enough. The reply has the states afterwards: ready,
-delayed, in_flight, settled, dead, discarded, released, or parked for a message that is scheduled over nine years
+delayed, in_flight, settled, dead, discarded, released, or parked for a message that was scheduled over nine years
 ahead and never wakes. `level` is that of the group's log, which the first change raises. A queue with timestamp order
 or SQS semantics refuses with InvalidArgument."""
 
