@@ -7,6 +7,7 @@ import hashlib
 import json
 import math
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Annotated, Any, Final, TypedDict
 
 import msgspec
@@ -75,6 +76,8 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     """The sender's annotation of each typed argument, and then of each hinted one."""
     types: str | None = None
     """The `joint_digest` of the shapes, in a message that has no room for them."""
+    argument_names: Any = None
+    """The names of the first `args`, which only tools read. `with_names` adds them, and `encode` does not."""
 
     @property
     def is_extended(self) -> bool:
@@ -97,12 +100,23 @@ def encode(call: Call) -> bytes:
 
 def _fields(call: Call) -> dict[str, Any]:
     fields = msgspec.structs.asdict(call)
+    del fields["argument_names"]
     for name in _OPTIONAL_FIELDS:
         if fields[name] is None:
             del fields[name]
     if call.typed_arguments:
         fields["task"] += _suffix(call)
     return fields
+
+
+def with_names(body: bytes, names: tuple[str, ...]) -> bytes:
+    """Return an encoded call with the names of its positional arguments."""
+    return body[:-1] + _names_field(names) if names else body
+
+
+@lru_cache(4096)
+def _names_field(names: tuple[str, ...]) -> bytes:
+    return f',"argument_names":{_ENCODER.encode(names)}}}'.encode()
 
 
 def joint_digest(digests: Iterable[str]) -> str:

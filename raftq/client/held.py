@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, Self
 
 from raftq.batch import Batch, read_header
+from raftq.batch.returned import addressee_of
 from raftq.client.client import BaseClient
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
@@ -26,11 +27,13 @@ from raftq.client.transport.routing import Router
 from raftq.errors import AccessDenied, ProtocolError, QueueNotFound, UnsupportedVersion
 from raftq.ids import Micros, Offset, Partition
 from raftq.limits import KIB
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 from raftq.wire.reading import StoredBatch
 
 _READ_BYTES: Final = 256 * KIB
 _PAGE_LETTERS: Final = 500
+_DETAILS_AT_ONCE: Final = 16
 _NEARBY_OFFSETS: Final = 100
 """A message with no other this close is read alone, so that scattered ones do not cost the whole log."""
 
@@ -61,6 +64,16 @@ class Held(NamedTuple):
         """With it, later calls reach this message and none that takes its position."""
         return receipt_at(self.message.partition, self.message.offset, self.batch)
 
+    @property
+    def is_for_others(self) -> bool:
+        """Whether it is a letter that has returned to another subscription, so that workers pass it."""
+        message = self.message
+        if not message.headers:
+            return False
+        time_us = message.source.time_us(message.offset)
+        addressee = addressee_of(message.headers, queue=message.queue, time_us=time_us)
+        return addressee not in {None, DEFAULT_SUBSCRIPTION}
+
 
 class Step(NamedTuple):
     """What one request of a walk has found. The walk continues at the offset `stop`."""
@@ -81,6 +94,7 @@ class HeldMessages:
         self._router = client._router  # noqa: SLF001 - a part of the client, outside its public API.
         self._info = info
         self._reads = QueueReads(self._router, info, client.timeout)
+        self._may_send: bool | None = None
 
     @classmethod
     async def open(cls, client: BaseClient[Any], queue: str) -> Self:
@@ -100,6 +114,48 @@ class HeldMessages:
             for delivery, session, began, ended, outcome, error in reply["attempts"]
         )
         return Detail(*reply["ranges"][0], attempts)
+
+    async def retained(self, partition: int, *, since: float = 0.0) -> range:
+        """Return the offsets that the log has, and that were stored from the time `since` on."""
+        offsets = await self._reads.held(Partition(partition))
+        if since <= 0:
+            return offsets
+        found = await self._reads.offsets_at(int(since * SECOND_US))
+        starts = [offset for number, offset, _ in found if number == partition]
+        return range(max([offsets.start, *starts]), offsets.stop)
+
+    async def finished(self, partition: int, offsets: range) -> list[Detail]:
+        """Return those of the offsets that the subscription no longer holds, in the state "unknown"."""
+        held: list[tuple[int, int]] = []
+        start, has_more = offsets.start, True
+        while has_more and start < offsets.stop:
+            rows, start, has_more = await self._states(partition, start)
+            held += [(row.start, row.stop) for row in rows]
+        finished = without(united(held), [Detail(offsets.start, offsets.stop, "unknown")])
+        return list(without(await self._reads.skipped(Partition(partition)), finished))
+
+    async def with_states(self, found: list[Held]) -> list[Held]:
+        """Return the messages with their present states and reasons."""
+        positions = [(each.message.partition, each.message.offset) for each in found]
+        if positions and self._may_send is None:
+            self._may_send = (await self._client.whoami()).may("send", self.name)
+        details: list[Detail] = []
+        if positions and self._may_send:
+            statuses = await self._client.message_status(
+                self.name, positions, queue_id=self._info.id
+            )
+            details = [
+                Detail(offset, offset + 1, status.state, reason=status.reason)
+                for (_, offset), status in zip(positions, statuses, strict=True)
+            ]
+        else:  # Only a user who may send can ask about many messages in one request.
+            for start in range(0, len(positions), _DETAILS_AT_ONCE):
+                part = positions[start : start + _DETAILS_AT_ONCE]
+                details += await together(self.detail_at(*each) for each in part)
+        return [
+            Held(each.message, detail, each.batch)
+            for each, detail in zip(found, details, strict=True)
+        ]
 
     async def dead_at(self, partition: int, offset: int) -> Held | None:
         """The message at a position if it is a dead letter, even one that a read leaves out."""

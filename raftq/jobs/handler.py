@@ -30,6 +30,7 @@ from raftq.jobs.core.attempts import (
     refuse_generator,
     wait_for_newer_worker,
 )
+from raftq.jobs.core.note_writers import NoteWriters
 from raftq.jobs.core.queues import TaskQueues, is_ordered_by_key
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
@@ -94,6 +95,7 @@ class JobHandler(SupervisedHandler):
         self._plan = plan
         self._attempts: dict[BaseMessage, _Attempt] = {}
         self._results: ResultLog | None = None
+        self._notes: NoteWriters | None = None
         self._on_failure: FailureSender | None = None
 
     def __reduce__(self) -> Reduction:
@@ -134,6 +136,11 @@ class JobHandler(SupervisedHandler):
             self._warn_of_shared_keys(name, queues.known(name))
         await warn_of_abandoned_queues(client, settings, self._tasks, work.queue_names)
         self._log_queues()
+        self._notes = NoteWriters(client, settings, work.queue_names, work.schedules)
+
+    async def close(self, seconds: float) -> None:
+        if self._notes is not None:
+            await self._notes.close(seconds)
 
     def _warn_of_shared_keys(self, queue_name: str, queue: QueueSummary | None) -> None:
         if queue is None or not is_ordered_by_key(queue):
@@ -195,6 +202,8 @@ class JobHandler(SupervisedHandler):
         await self._on_failure.send_until_stored(outgoing, failure, message)
 
     def job_ended(self, message: BaseMessage, ending: JobEnding) -> Awaitable[None] | None:
+        if self._notes is not None:
+            self._notes.job_ended(message, ending)
         has_value = ending.failure is None and ending.details is not None
         if not has_value and not ending.dead_reason:
             return None

@@ -184,6 +184,7 @@ class Task(Generic[Arguments, Result]):
             unique=unique,
             headers=trace_headers(),
             failure_bytes=failure_bytes,
+            argument_names=task.argument_names(call),
             may_get_own_key=True,
             dedup_id=call.dedup_id,
             delay=delay,

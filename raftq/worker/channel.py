@@ -99,6 +99,13 @@ class Done(NamedTuple):
     """None if it is empty, so that a worker from before an upgrade can read the rest."""
 
 
+class FailedAt(NamedTuple):
+    """Where the handler has failed. It is no field of `Done`, which a worker from before an upgrade must read."""
+
+    job: int
+    location: str
+
+
 class SettleCall(NamedTuple):
     """The handler has called a method of its message's settler."""
 
@@ -166,6 +173,8 @@ def encode(item: object) -> bytes:
             item = "done", job, reason, memory
         case Done(job, reason, memory, JobReport(is_rejected, retry_delay, details)):
             item = "done", job, reason, memory, is_rejected, retry_delay, details
+        case FailedAt(job, location):
+            item = "failed", job, location
         case Started(job):
             item = "started", job
         case SoftLimitExpired(subprocesses):  # A worker from before an upgrade ignores a tuple.
@@ -182,6 +191,8 @@ def _decode(data: bytes | bytearray) -> Any:
                 return RunHandler(job, MessageCopy._make((*fields, Target._make(target))), name)
             case "done", job, reason, memory, *report:
                 return Done(job, reason, memory, JobReport(*report) if report else None)
+            case "failed", job, location:
+                return FailedAt(job, location)
             case "started", job:
                 return Started(job)
             case "expired", subprocesses:

@@ -177,7 +177,7 @@ class _Server:
             job = self._accept(request)
             outcome = self._runner.call_here(job)
             restore_signals()
-            self._done(request.job, outcome, job.report)
+            self._done(request.job, outcome, job)
 
     def retire(self) -> None:
         self._loop.call_soon_threadsafe(self._worker.send, channel.Retire())
@@ -232,11 +232,14 @@ class _Server:
     def _start(self, number: int, job: Job) -> None:
         def ended(outcome: asyncio.Future[Outcome]) -> None:
             reason = "CancelledError" if outcome.cancelled() else outcome.result()
-            self._done(number, reason, job.report)
+            self._done(number, reason, job)
 
         self._runner.start(job).add_done_callback(ended)
 
-    def _done(self, number: int, reason: Outcome, report: JobReport) -> None:
+    def _done(self, number: int, reason: Outcome, job: Job) -> None:
+        if job.location:
+            self._worker.send(channel.FailedAt(number, job.location))
+        report = job.report
         message = self._running.pop(number)
         memory = resident_bytes() if self._reports_memory else 0
         done = channel.Done(number, reason, memory, None if report == _NO_REPORT else report)

@@ -32,6 +32,7 @@ from raftq.worker.jobs import (
     JobReport,
     ProcessDied,
     SupervisedHandler,
+    close,
     flush,
     is_last_attempt,
     options_of,
@@ -121,6 +122,8 @@ class Job:
     """
     options: JobOptions = field(default_factory=JobOptions)
     report: JobReport = field(default_factory=JobReport)
+    location: str = ""
+    """Where in the application's code it has failed."""
     own_nack: Nack | None = None
     """How the application has nacked the message by itself, if it has."""
     supervised: SupervisedHandler | None = None
@@ -272,6 +275,7 @@ class JobDispatcher:
                 self._runner.close(seconds),
                 self._close_consumers(seconds),
                 flush(self._policy.supervised, seconds),
+                close(self._policy.supervised, seconds),
             )
         if self._error is not None:
             raise self._error
@@ -475,7 +479,7 @@ class JobDispatcher:
             del self._in_handler[job.message]
             has_failed = reason not in {None, NOT_STARTED}
             dead_reason = _dead_reason(consumer, job, report) if has_failed else ""
-            ending = JobEnding(reason, dead_reason, report.details, loss)
+            ending = JobEnding(reason, dead_reason, report.details, loss, job.location)
             if (work := handler.job_ended(job.message, ending)) is not None:
                 if reason is None:
                     self._free_slot_early(job)

@@ -23,6 +23,7 @@ from raftq.worker.failures import log_error
 from raftq.worker.hooks import Hooks, Lifespan
 from raftq.worker.jobs import Postponed, allows_async_middleware, around_job, as_supervised
 from raftq.worker.loading import Handler, is_async
+from raftq.worker.locations import location_of
 from raftq.worker.logs import describe, enable_loggers, escape, log
 from raftq.worker.shutdown import flush_output
 from raftq.worker.threads import HandlerThreads
@@ -330,6 +331,8 @@ class HandlerRunner:
         if isinstance(error, asyncio.CancelledError) and self._is_closed:
             return NOT_STARTED  # It was abandoned, which the dispatcher has logged.
         job.supervised = self._supervised  # A handler process has no dispatcher to set it.
+        if self._supervised is not None:
+            job.location = location_of(error, job.name)
         if job.report.retry_delay is None:
             log_error(job.label, error)
         else:

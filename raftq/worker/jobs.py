@@ -75,6 +75,8 @@ class JobEnding(NamedTuple):
 
     Without processes, the handler is then still running.
     """
+    location: str = ""
+    """Where in the application's code it has failed, if that is known."""
 
 
 class WorkerFacts(NamedTuple):
@@ -105,6 +107,10 @@ class SupervisedHandler(ABC):
         """Entered where the handler runs, outside all middleware, and left before the job is settled."""
         del message, report
         return nullcontext()
+
+    async def close(self, seconds: float) -> None:
+        """End in time what `open` has begun. Called on the client's thread, after the last job."""
+        del seconds
 
     def flush(self, seconds: float) -> None:
         """Finish pending work in time. Called on a new thread in each process that stops."""
@@ -183,3 +189,8 @@ def around_job(
 async def flush(handler: object, seconds: float) -> None:
     if isinstance(handler, SupervisedHandler):
         await run_on_thread(partial(handler.flush, seconds), name="raftq-flush")
+
+
+async def close(handler: SupervisedHandler | None, seconds: float) -> None:
+    if handler is not None:
+        await handler.close(seconds)

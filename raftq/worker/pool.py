@@ -273,6 +273,9 @@ class ProcessPool:
                 if self._setup.concurrency > 1:  # Its other slots must not wait for a long job.
                     self._recycle(child, 0)
                 return
+            case channel.FailedAt(number, location):
+                child.calls[number].job.location = location
+                return
             case channel.Done(number, reason, memory, report):
                 if report is not None:
                     child.calls[number].job.report = report

@@ -17,6 +17,7 @@ from raftq.client.client import AsyncClient, BaseClient
 from raftq.client.compat.older_nodes import lacks_operation
 from raftq.client.consuming.reconnect import Reconnect
 from raftq.client.ports import SECOND_US, Outside, real_outside
+from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.env.clock import mocked_offset
 from raftq.errors import AccessDenied, InvalidArgument, QueueFull, RaftqError
@@ -263,7 +264,7 @@ class _TickSender:
         headers = {"raftq-schedule": schedule.name, "raftq-scheduled-at": time.isoformat()}
         # Workers of different releases must agree on this text.
         dedup_id = f"{schedule.name}@{time.astimezone(UTC).isoformat()}"
-        await self._client.send(
+        receipt = await self._client.send(
             schedule.queue,
             schedule.body,
             key=schedule.key or (dedup_id.encode() if schedule.has_key_per_tick else None),
@@ -276,6 +277,8 @@ class _TickSender:
             dedup_id=dedup_id,
             acks="quorum",
         )
+        if schedule.on_sent is not None and isinstance(receipt, Receipt):
+            schedule.on_sent(tick, receipt)
 
 
 def _check_fit(schedule: Schedule, queue: QueueSummary) -> None:

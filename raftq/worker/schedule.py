@@ -1,15 +1,14 @@
 """The public `Schedule`: when a recurring message is due, and what it contains."""
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import datetime, tzinfo
 from typing import Any, Final
-from zoneinfo import ZoneInfo
 
-from cronsim import CronSim
-
+from raftq.calls.timing import Timing, micros_of
 from raftq.client.options import duration_us, read_options, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.many import check_extras
+from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument
 from raftq.limits import DEDUP_MICROS_MAX
@@ -20,10 +19,6 @@ TOLERANCE_US: Final = 300 * SECOND_US
 """What a `dedup_window` needs beyond `catch_up`: a minute of retries, a minute for a send in flight,
 and three minutes for differences between clocks.
 """
-
-_EVERY_US_MIN: Final = SECOND_US // 10
-_EPOCH: Final = datetime.fromtimestamp(0, UTC)
-_MICROSECOND: Final = timedelta(microseconds=1)
 
 
 class Schedule:
@@ -74,14 +69,9 @@ class Schedule:
         try:
             check_queue_name(queue)
             self.headers = _message_headers(body, key, headers, priority)
-            self._every_us = _period_us(cron, every, timezone)
-            self._zone = _zone(timezone)
+            self.timing = Timing(cron, every, timezone)
             longest_us = DEDUP_MICROS_MAX - TOLERANCE_US - SECOND_US
             self.catch_up_us = duration_us(catch_up, "catch_up", high_us=longest_us)
-            self._cron: str | None = None
-            self._seconds_us: list[int] = []
-            if cron is not None:
-                self._cron, self._seconds_us = _read_cron(cron)
         except InvalidArgument as error:
             raise type(error)(f"schedule {name!r}: {error}") from None
         self.min_dedup_window = (self.catch_up_us + TOLERANCE_US) // SECOND_US + 1
@@ -91,6 +81,8 @@ class Schedule:
         """Internal: a tick's time to live, from when it is due."""
         self.adapt_to: Callable[[QueueSummary], None] | None = None
         """Internal: gets the queue before each tick, and may set `priority` and `has_key_per_tick`."""
+        self.on_sent: Callable[[int, Receipt], None] | None = None
+        """Internal: gets the time and the receipt of each tick that this worker has sent."""
 
     def __repr__(self) -> str:
         return f"<Schedule {self.name!r} for queue {self.queue!r}>"
@@ -99,21 +91,15 @@ class Schedule:
         """The first tick that is later than `after`, an aware `datetime`, in the schedule's zone."""
         if not isinstance(after, datetime) or after.utcoffset() is None:
             raise InvalidArgument(f"after is a datetime with a time zone, not {shown(after)}")
-        return self.local_time(self.tick_after(_micros(after)))
+        return self.local_time(self.tick_after(micros_of(after)))
 
     def tick_after(self, time_us: int) -> int:
         """Internal: `next_tick` in microseconds since 1970."""
-        if self._cron is None:
-            return (time_us // self._every_us + 1) * self._every_us
-        # Only with five fields does cronsim keep a fixed time through daylight saving time.
-        minutes = CronSim(self._cron, self.local_time(time_us - 60 * SECOND_US))
-        ticks = (start + each for start in map(_micros, minutes) for each in self._seconds_us)
-        # Within an hour that repeats, cronsim starts with the ticks of its first pass.
-        return next(tick for tick in ticks if tick > time_us)
+        return self.timing.tick_after(time_us)
 
     def local_time(self, time_us: int) -> datetime:
         """Internal: microseconds since 1970 as a time in the schedule's zone."""
-        return (_EPOCH + time_us * _MICROSECOND).astimezone(self._zone)
+        return self.timing.local_time(time_us)
 
 
 def check_schedules(schedules: Sequence[object]) -> None:
@@ -127,10 +113,6 @@ def check_schedules(schedules: Sequence[object]) -> None:
         names.add(each.name)
 
 
-def _micros(time: datetime) -> int:
-    return (time - _EPOCH) // _MICROSECOND
-
-
 def _message_headers(
     body: bytes, key: bytes | None, headers: Mapping[str, Any] | None, priority: int
 ) -> dict[str, Any]:
@@ -140,42 +122,3 @@ def _message_headers(
     read_options({"priority": priority}, 0)
     check_extras([key], [headers])
     return dict(headers or {})
-
-
-def _period_us(cron: str | None, every: Duration | None, timezone: object) -> int:
-    if (cron is None) == (every is None):
-        raise InvalidArgument('give either cron, such as "0 6 * * 1-5", or every, such as "5m"')
-    if every is None:
-        return 0
-    if timezone is not None:
-        raise InvalidArgument("every counts from 1970 in UTC; for a local time of day, use cron")
-    if (period_us := duration_us(every, "every")) < _EVERY_US_MIN:
-        raise InvalidArgument(f"every is at least 0.1 seconds, not {shown(every)}")
-    return period_us
-
-
-def _zone(timezone: str | tzinfo | None) -> tzinfo:
-    if timezone is None or timezone == "UTC":
-        return UTC
-    if isinstance(timezone, ZoneInfo | type(UTC)):
-        return timezone
-    try:
-        return ZoneInfo(str(timezone))
-    except (KeyError, ValueError, OSError):
-        raise InvalidArgument(
-            f'the time zone {shown(timezone)} is unknown; use a name such as "Europe/Paris", and '
-            "`pip install tzdata` if this system has no time zone database"
-        ) from None
-
-
-def _read_cron(cron: str) -> tuple[str, list[int]]:
-    """The five fields that select minutes, and the times within each of those."""
-    try:
-        next(parsed := CronSim(cron, _EPOCH))
-    except Exception as error:
-        reason = "it matches no date" if isinstance(error, StopIteration) else str(error).lower()
-        raise InvalidArgument(
-            f"cron {shown(cron)} is not valid: {reason}. Give the minute, hour, day of the month, "
-            'month and day of the week, such as "0 6 * * 1-5"'
-        ) from None
-    return " ".join(cron.split()[-5:]), [each * SECOND_US for each in sorted(parsed.seconds)]

@@ -12,7 +12,13 @@ from django.apps import apps
 from raftq.calls.format import Call
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
-from raftq.contrib.django.declared import UnknownTask, find_task, import_tasks, tasks_of
+from raftq.contrib.django.declared import (
+    UnknownTask,
+    find_task,
+    import_tasks,
+    imported_task,
+    tasks_of,
+)
 from raftq.contrib.django.options import Options
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.jobs.core.client_thread import ClientThread
@@ -69,13 +75,23 @@ class BackendQueues:
         """
         dedup_id = call.dedup_id or (call.id if is_repeatable else None)
         acks = "quorum" if is_repeatable else None
+        task = imported_task(call.task)
+        names = () if task is None else self._options.declaration(task).argument_names(call)
 
         def send_once() -> Receipt:
             if is_repeatable:
                 self.check_deduplicates(queue_name)
             may_get_own_key = key is None and self.needs_own_keys(queue_name)
             outgoing = Outgoing(
-                queue_name, call, body, key, may_get_own_key, dedup_id, acks=acks, headers=headers
+                queue_name,
+                call,
+                body,
+                key,
+                may_get_own_key,
+                dedup_id,
+                acks=acks,
+                headers=headers,
+                argument_names=names,
             )
             return self.thread.run(self.queues.send_once(outgoing))
 

@@ -40,8 +40,10 @@ from raftq.jobs.core.attempts import (
     refuse_generator,
     wait_for_newer_worker,
 )
+from raftq.jobs.core.note_writers import NoteWriters
 from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.core.startup import Workload
 from raftq.worker.flags import parse_function
 from raftq.worker.hooks import check_hook
 from raftq.worker.jobs import (
@@ -87,6 +89,9 @@ class TaskHandler(SupervisedHandler):
         self._worker_id = f"{socket.gethostname()[:50]}-{os.getpid()}"
         self._jobs: dict[BaseMessage, _Job] = {}
         self._results: ResultLog | None = None
+        self._notes: NoteWriters | None = None
+        self.work: Workload | None = None
+        """What the worker consumes and sends. A handler process has none."""
         self.time_limits: dict[str, float] = {}
         """By queue, for tasks without their own. The wait for a cache stays within them."""
         import_tasks(self.backend.settings.imports)
@@ -101,6 +106,12 @@ class TaskHandler(SupervisedHandler):
         if settings.results is True:
             assert isinstance(client, BaseClient), "the settings refuse that with a federation"
             self._results = ResultLog(client, TaskQueues(client, settings, settings.new_queue))
+        if self.work is not None and isinstance(client, BaseClient):
+            self._notes = NoteWriters(client, settings, self.work.queue_names, self.work.schedules)
+
+    async def close(self, seconds: float) -> None:
+        if self._notes is not None:
+            await self._notes.close(seconds)
 
     @contextmanager
     def around_job(self, message: BaseMessage, report: JobReport) -> Iterator[None]:
@@ -191,6 +202,8 @@ class TaskHandler(SupervisedHandler):
             return ""
 
     def job_ended(self, message: BaseMessage, ending: JobEnding) -> Awaitable[None] | None:
+        if self._notes is not None:
+            self._notes.job_ended(message, ending)
         if ending.loss is None and ending.details is None:
             return None
         return self._store_ending(message, ending)

@@ -70,6 +70,28 @@ def argument_hints(
     return {place: list(hints.values()) or [ANY] for place, hints in found.items()}
 
 
+@lru_cache(4096)
+def positional_names(
+    function: Callable[..., Any], count: int, keywords: tuple[str, ...], *, takes_context: bool
+) -> tuple[str, ...]:
+    """Return the parameters that a call's positional arguments reach, up to the first that is in doubt."""
+    call = _call_of_shape(count, keywords)
+    outermost = call.after(SUPPLIED) if takes_context else call
+    reached: dict[int | str, set[str]] = {}
+    with suppress(TypeError, ValueError):  # The call does not fit, or there is no signature.
+        for inner, inner_call in innermost_calls(function, outermost):
+            for place, parameter in _parameters_reached(inner, inner_call):
+                is_collected = parameter.kind in {Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD}
+                reached.setdefault(place, set()).add("" if is_collected else parameter.name)
+    names: list[str] = []
+    for position in range(count):
+        candidates = reached.get(position, set())
+        if len(candidates) != 1 or "" in candidates:
+            break
+        names += candidates
+    return tuple(names)
+
+
 def result_hint(function: Callable[..., Any]) -> Hint:
     """The annotation of what a function returns."""
     try:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from raftq.calls.format import Call, body_with_digest, level_of, shortest_body
+from raftq.calls.format import Call, body_with_digest, level_of, shortest_body, with_names
 from raftq.client.api import QueueClient
 from raftq.client.encryption import MARKED_OVERHEAD_BYTES
 from raftq.client.ports import SECOND_US
@@ -70,6 +70,8 @@ class Outgoing(NamedTuple):
     failure_bytes: int = 0
     """The size of the largest `on_failure` call that its death can lead to."""
     headers: dict[str, str] | None = None
+    argument_names: tuple[str, ...] = ()
+    """They are added to `body` only if the queue has room, so they make no call too large."""
 
 
 class TaskQueues:
@@ -320,8 +322,9 @@ def _body_in(queue: QueueSummary, outgoing: Outgoing, log: logging.Logger) -> by
     """The call's body. Shapes that make it too large for the queue give way to their digest, or to nothing."""
     limit = queue.config.get("max_message_bytes") or DEFAULT_MESSAGE_BYTES
     added_bytes = MARKED_OVERHEAD_BYTES if queue.config.get("encrypted") else 0
-    if len(outgoing.body) + added_bytes <= limit:
-        return outgoing.body
+    for whole in (with_names(outgoing.body, outgoing.argument_names), outgoing.body):
+        if len(whole) + added_bytes <= limit:
+            return whole
     body = shortest_body(outgoing.call, outgoing.body)
     if len(body) > limit or body == outgoing.body:
         return outgoing.body

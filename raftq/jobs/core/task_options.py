@@ -14,7 +14,7 @@ from raftq.client.options import check_names, duration_us, shown, text_bytes
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.many import check_extras
 from raftq.errors import InvalidArgument
-from raftq.jobs.core.binding import SuppliedArgument, candidate_values
+from raftq.jobs.core.binding import SuppliedArgument, candidate_values, positional_names
 from raftq.jobs.core.template_fields import (
     arguments_in,
     field_values,
@@ -93,6 +93,14 @@ class Declaration:
     @property
     def needs_dedup_window(self) -> bool:
         return self.options.dedup_id is not None
+
+    def argument_names(self, call: Call) -> tuple[str, ...]:
+        """Return the names of the call's first positional arguments, for the tools."""
+        if not call.args:
+            return ()
+        return positional_names(
+            self.function, len(call.args), tuple(call.kwargs), takes_context=self.takes_context
+        )
 
     def check_templates(self) -> None:
         """Raises: InvalidArgument if a template names an argument that the task does not take."""

@@ -163,6 +163,7 @@ def _prepare(flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = Fa
     if not _runs_tasks_on_main_thread(flags, owns_process=owns_process):
         require_main_thread(work.tasks_on(*names))
     stack.enter_context(worker.serving_admin())  # Creating the queues waits through an outage.
+    handler.work = work
     handler.time_limits = _prepare_queues(backend, work, keyed, flags)
     for problem in cache_problems(options.results_cache):
         log.warning("the cache %r %s", options.results, problem)

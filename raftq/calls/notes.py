@@ -1,0 +1,139 @@
+"""What workers note for the tools: their schedules, and where in the code jobs have failed.
+
+Each kind has a small log with the application's prefix. Nothing that runs a job depends on a note.
+The logs have no index of keys, which would raise their groups' feature level without an opt-in.
+"""
+
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from raftq.client.client import BaseClient
+from raftq.client.held import Detail, HeldMessages
+from raftq.client.message import BaseMessage
+from raftq.client.ports import SECOND_US
+from raftq.errors import AccessDenied
+
+SCHEDULES_LOG: Final = "raftq-schedules"
+FAILURES_LOG: Final = "raftq-failures"
+HEARTBEAT_SECONDS: Final = 60.0
+"""A worker repeats the note of its schedules this often."""
+
+_SCHEDULE_NOTES_MAX: Final = 2_000
+_FAILURE_MESSAGES_MAX: Final = 50_000
+
+
+class TickNote(msgspec.Struct, frozen=True, kw_only=True):
+    """A tick that was sent. `has_succeeded` outlasts the queue's own record of the job."""
+
+    due_at: float
+    job_id: str
+    has_succeeded: bool = False
+
+
+class ScheduleNote(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """One schedule. `timezone` is a name, or a fixed offset in seconds."""
+
+    name: str
+    queue: str
+    task: str
+    cron: str | None = None
+    every: float | None = None
+    timezone: str | int | None = None
+    last_tick: TickNote | None = None
+
+
+class WorkerNote(msgspec.Struct, kw_only=True):
+    """All the schedules of one worker. It consumes `queues`, or sends ticks to them."""
+
+    worker: str
+    uptime_seconds: float
+    queues: list[str]
+    schedules: list[ScheduleNote]
+    has_stopped: bool = False
+
+
+class StoredNote(NamedTuple):
+    """A worker's note with its time by the cluster's clock, in seconds since 1970."""
+
+    note: WorkerNote
+    written_at: float
+
+    @property
+    def started_at(self) -> float:
+        return self.written_at - self.note.uptime_seconds
+
+
+class FailureNote(msgspec.Struct, array_like=True):
+    """Where one attempt has failed. A message has a list of these."""
+
+    job_id: str
+    error_type: str
+    location: str
+
+
+def error_type(error: str) -> str:
+    """The start of an error, which has none of a job's data."""
+    return error.partition(":")[0][:80]
+
+
+def logs_named(suffix: str, names: Iterable[str], queue: str | None) -> list[str]:
+    """The logs of one kind that may belong to a queue, or to any. The longest prefix comes first."""
+    logs = sorted((name for name in names if name.endswith(suffix)), key=len, reverse=True)
+    return [log for log in logs if queue is None or queue.startswith(log.removesuffix(suffix))]
+
+
+async def read_worker_notes(client: BaseClient[Any], log: str) -> list[StoredNote]:
+    """Return the newest note of each recent worker. Raises: RaftqError."""
+    newest = {}
+    async for message in _newest_messages(client, log, _SCHEDULE_NOTES_MAX):
+        with suppress(ValueError, RecursionError):  # Another program has written it.
+            note = msgspec.json.decode(message.body, type=WorkerNote)
+            written_at = message.source.log_time_us(message.offset) / SECOND_US
+            newest[note.worker] = StoredNote(note, written_at)
+    return list(newest.values())
+
+
+def last_noted_ticks(notes: Iterable[StoredNote]) -> dict[tuple[str, str], TickNote]:
+    """Return the last tick that any worker knows of, by the queue and the name of its schedule."""
+    ticks = [
+        ((schedule.queue, schedule.name), schedule.last_tick)
+        for stored in notes
+        for schedule in stored.note.schedules
+        if schedule.last_tick is not None
+    ]
+    ticks.sort(key=lambda pair: (pair[1].due_at, pair[1].has_succeeded))
+    return dict(ticks)
+
+
+async def read_failure(
+    client: BaseClient[Any], log: str, job_id: str, *, since: float
+) -> FailureNote | None:
+    """Return the job's last note, if it was written after `since`. Raises: RaftqError."""
+    found = None
+    wanted = job_id.encode(errors="backslashreplace")
+    async for message in _newest_messages(client, log, _FAILURE_MESSAGES_MAX, since=since):
+        if wanted in message.body:
+            with suppress(ValueError, RecursionError):
+                notes = msgspec.json.decode(message.body, type=list[FailureNote])
+                found = next((each for each in reversed(notes) if each.job_id == job_id), found)
+    return found
+
+
+async def _newest_messages(
+    client: BaseClient[Any], log: str, count: int, *, since: float = 0.0
+) -> AsyncGenerator[BaseMessage]:
+    messages = await HeldMessages.open(client, log)
+    offsets = await messages.retained(0, since=since)
+    start = max(offsets.start, offsets.stop - count)
+    readable = unreadable = 0
+    if start < offsets.stop:
+        async for step in messages.read(0, [Detail(start, offsets.stop, "unknown")]):
+            readable += len(step.found)
+            unreadable += step.unreadable
+            for held in step.found:
+                yield held.message
+    if unreadable and not readable:
+        raise AccessDenied(f"{log!r} cannot be decrypted; give its key with encryption_keys")

@@ -1,0 +1,208 @@
+"""Tells each schedule's last tick with its outcome, and its next, without the application's code.
+
+The workers' notes name the schedules, and lead to their last ticks behind any number of other jobs.
+The newest messages of a queue add the ticks that no note has yet, and those of workers that write none.
+"""
+
+import time
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta, timezone
+from typing import Final, NamedTuple
+
+from raftq.calls.finding import JobFinder
+from raftq.calls.format import is_tick
+from raftq.calls.ids import JobId
+from raftq.calls.notes import (
+    HEARTBEAT_SECONDS,
+    SCHEDULES_LOG,
+    ScheduleNote,
+    StoredNote,
+    last_noted_ticks,
+    logs_named,
+    read_worker_notes,
+)
+from raftq.calls.reading import call_in
+from raftq.calls.scan import JobScan
+from raftq.calls.seen import SeenJob, in_own_queue, origin_of
+from raftq.calls.timing import Timing
+from raftq.client.client import AsyncClient
+from raftq.client.held import Detail, HeldMessages
+from raftq.client.ports import SECOND_US
+from raftq.endings import REPEATED
+from raftq.errors import InvalidArgument, RaftqError
+from raftq.task_groups import at_most
+
+ACTIVE: Final = "active"
+NO_WORKER: Final = "no worker"
+REMOVED: Final = "removed"
+UNKNOWN: Final = "unknown"
+
+_SILENT_SECONDS: Final = 3 * HEARTBEAT_SECONDS
+"""A worker without a note for this long is taken to be gone."""
+_NEWEST_MESSAGES: Final = 1_000
+_REQUESTS_MAX: Final = 8
+
+
+class LastTick(NamedTuple):
+    """`state` is that of its job."""
+
+    due_at: float
+    job_id: str
+    state: str
+    cause: str = ""
+    error: str = ""
+
+
+@dataclass(slots=True)
+class SeenSchedule:
+    """A schedule as a tool sees it. In the state `UNKNOWN`, only a tick has told of it."""
+
+    note: ScheduleNote
+    state: str
+    noted_at: float = 0.0
+    last_tick: LastTick | None = None
+
+    @property
+    def timing_text(self) -> str:
+        timing = self._timing()
+        return "" if timing is None else str(timing)
+
+    @property
+    def next_tick(self) -> float | None:
+        """In seconds since 1970; None if it is removed or unknown."""
+        timing = self._timing()
+        if timing is None or self.state == REMOVED:
+            return None
+        return timing.tick_after(int(time.time() * SECOND_US)) / SECOND_US
+
+    def _timing(self) -> Timing | None:
+        zone = self.note.timezone
+        with suppress(
+            InvalidArgument, ValueError, OverflowError
+        ):  # This machine may lack the zone.
+            given = timezone(timedelta(seconds=zone)) if isinstance(zone, int) else zone
+            return Timing(self.note.cron, self.note.every, given)
+        return None
+
+
+def noted_schedules(notes: Sequence[StoredNote], now: float) -> list[SeenSchedule]:
+    """Return each schedule as the newest running worker has it, or else the newest of all."""
+
+    def is_running(stored: StoredNote) -> bool:
+        return not stored.note.has_stopped and now - stored.written_at < _SILENT_SECONDS
+
+    newest = {
+        (schedule.queue, schedule.name): (schedule, stored)
+        for stored in sorted(notes, key=lambda each: (is_running(each), each.started_at))
+        for schedule in stored.note.schedules
+    }
+    found = []
+    for schedule, stored in newest.values():
+        # A note after the other's start shows that both run, as in a rolling deploy.
+        after = stored.written_at if is_running(stored) else stored.started_at
+        state = ACTIVE if is_running(stored) else NO_WORKER
+        if any(each.started_at > after and _drops(each, stored, schedule) for each in notes):
+            state = REMOVED
+        found.append(SeenSchedule(schedule, state, stored.written_at))
+    return found
+
+
+def _drops(newer: StoredNote, older: StoredNote, schedule: ScheduleNote) -> bool:
+    """Whether a worker seems to be of the same application, but lacks the schedule or has moved it."""
+    queues = [each.queue for each in newer.note.schedules if each.name == schedule.name]
+    if queues:
+        return schedule.queue not in queues
+    return not set(newer.note.queues).isdisjoint(older.note.queues)
+
+
+class ScheduleSearch:
+    """The schedules of some queues that the user may receive from. It stays valid if it is cancelled."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self.problems: list[str] = []
+        self._client = client
+        self._finder = JobFinder(client)
+        self._found: dict[tuple[str, str], SeenSchedule] = {}
+
+    @property
+    def schedules(self) -> list[SeenSchedule]:
+        return [self._found[key] for key in sorted(self._found)]
+
+    async def read_notes(self, queues: Collection[str], all_names: Iterable[str]) -> None:
+        """Add the schedules that workers have noted. The logs are among `all_names`."""
+        for log in logs_named(SCHEDULES_LOG, all_names, None):
+            if any(logs_named(SCHEDULES_LOG, [log], queue) for queue in queues):
+                try:
+                    self._add(await read_worker_notes(self._client, log), queues, log)
+                except RaftqError as error:
+                    self.problems.append(f"the log of schedules cannot be read: {error}")
+        await at_most(_REQUESTS_MAX, map(self._read_outcome, self.schedules))
+
+    def _add(self, notes: list[StoredNote], queues: Collection[str], log: str) -> None:
+        ticks = last_noted_ticks(notes)
+        for schedule in noted_schedules(notes, time.time()):
+            queue, _ = key = schedule.note.queue, schedule.note.name
+            if queue in queues and logs_named(SCHEDULES_LOG, [log], queue):
+                self._found[key] = schedule
+                if tick := ticks.get(key):
+                    state = "succeeded" if tick.has_succeeded else "unknown"
+                    schedule.last_tick = LastTick(tick.due_at, tick.job_id, state)
+
+    async def _read_outcome(self, schedule: SeenSchedule) -> None:
+        tick = schedule.last_tick
+        if tick is not None and tick.state == "unknown":
+            with suppress(RaftqError):
+                if job := await self._finder.at_id(JobId.parse(tick.job_id)):
+                    schedule.last_tick = _last_tick(job)
+
+    async def read_newest_ticks(self, queues: Iterable[str]) -> None:
+        """Add what the newest messages of these queues tell."""
+        await at_most(_REQUESTS_MAX, map(self._read_newest, queues))
+
+    async def _read_newest(self, queue: str) -> None:
+        try:
+            messages = await HeldMessages.open(self._client, queue)
+            for name, job in (await _newest_ticks(messages)).items():
+                detail = await messages.detail_at(job.place.partition, job.place.offset)
+                seen = await JobScan(self._client).job_in(job.held._replace(detail=detail))
+                if seen is not None and detail.reason != REPEATED:
+                    self._add_tick(name, seen)
+        except RaftqError as error:
+            self.problems.append(f"the newest ticks of {queue!r} cannot be read: {error}")
+
+    def _add_tick(self, name: str, job: SeenJob) -> None:
+        tick = _last_tick(job)
+        key = job.place.queue, name
+        known = self._found.get(key)
+        # A tick long after the last note is from a worker that writes none, as after a rollback.
+        if known is None or tick.due_at > known.noted_at + _SILENT_SECONDS:
+            note = ScheduleNote(name=name, queue=job.place.queue, task=job.call.task)
+            self._found[key] = SeenSchedule(note, UNKNOWN, last_tick=tick)
+        elif known.last_tick is None or known.last_tick.due_at < tick.due_at:
+            known.last_tick = tick
+
+
+async def _newest_ticks(messages: HeldMessages) -> dict[str, SeenJob]:
+    """Return each schedule's newest tick. Every worker sends a copy, and the first of those is the job."""
+    newest: dict[str, SeenJob] = {}
+    count = max(_NEWEST_MESSAGES // messages.partitions, 1)
+    for partition in range(messages.partitions):
+        offsets = (await messages.retained(partition))[-count:]
+        rows = [Detail(offsets.start, offsets.stop, "unknown")] if offsets else []
+        async for step in messages.read(partition, rows):
+            for held in step.found:
+                message = held.message
+                if is_tick(message) and not origin_of(message) and (call := call_in(message.body)):
+                    name = str(message.headers["raftq-schedule"])
+                    if (
+                        name not in newest
+                        or newest[name].held.message.timestamp < message.timestamp
+                    ):
+                        newest[name] = in_own_queue(call, held)
+    return newest
+
+
+def _last_tick(job: SeenJob) -> LastTick:
+    return LastTick(job.held.message.timestamp, str(job.id), job.state, job.cause, job.detail.error)

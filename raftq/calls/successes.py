@@ -1,0 +1,202 @@
+"""Finds the jobs that have succeeded, by reading a queue's log backwards.
+
+Rules:
+1. A job has succeeded only if its queue says that it was acknowledged. That it has left the queue proves
+   nothing: it may be cancelled, expired, purged or forwarded.
+2. The log has the time at which a job was enqueued, and not that of its end. "Newest" refers to the former.
+3. Unfinished messages are skipped without reading them, so a backlog hides no success.
+"""
+
+import math
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftq.calls.reading import call_in
+from raftq.calls.scan import JobScan
+from raftq.calls.seen import SeenJob
+from raftq.client.browse import PAGE_BYTES
+from raftq.client.held import Detail, Held, HeldMessages
+from raftq.client.ports import SECOND_US
+
+_FIRST_STEP_MESSAGES: Final = 100
+_STEP_MESSAGES_MAX: Final = 2_000
+
+
+@dataclass(slots=True)
+class _Unread:
+    """The part of a partition that is still to be read. Its messages were enqueued up to `newest_at`."""
+
+    partition: int
+    offsets: range
+    newest_at: float = math.inf
+    step: int = _FIRST_STEP_MESSAGES
+    window: int = _STEP_MESSAGES_MAX
+    """How many offsets the next step asks about. It doubles within a backlog."""
+
+
+class SuccessSearch:
+    """One search of one queue. It stays valid if it is cancelled, and its methods raise `RaftqError`.
+
+    `ends` continues an earlier search: by partition, it has the offset below which to look.
+    """
+
+    def __init__(
+        self,
+        scan: JobScan,
+        queue: str,
+        task: str | None = None,
+        ends: Mapping[int, int] | None = None,
+    ) -> None:
+        self.queue = queue
+        self.examined = 0
+        self.unreadable = 0
+        self.unknown = 0
+        """Finished jobs of which the queue cannot tell whether they have succeeded."""
+        self.seen_tasks: set[str] = set()
+        self.ends = dict(ends or {})
+        self._scan = scan
+        self._task = task
+        self._unread: list[_Unread] | None = None
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all that the log holds has been read."""
+        return self._unread is not None and not any(each.offsets for each in self._unread)
+
+    @property
+    def unread_until(self) -> float:
+        """No unread message was enqueued after this time."""
+        if self._unread is None:
+            return math.inf
+        return max((each.newest_at for each in self._unread if each.offsets), default=-math.inf)
+
+    @property
+    def since(self) -> float | None:
+        """How far back every partition has been read, in seconds since 1970; None if one has not been."""
+        # A partition that is read from its first offset on lacks nothing, however young it is.
+        partitions = self._unread or ()
+        cut = [each.newest_at for each in partitions if each.offsets]
+        cut += [
+            each.newest_at
+            for each in partitions
+            if each.offsets.start and each.newest_at < math.inf
+        ]
+        oldest = min((each.newest_at for each in partitions), default=math.inf)
+        since = max(cut, default=oldest)
+        return None if since == math.inf else since
+
+    async def steps(self) -> AsyncGenerator[list[SeenJob]]:
+        """Yield some successes at a time, always from the partition with the newest unread messages."""
+        messages = await HeldMessages.open(self._scan.client, self.queue)
+        partitions = []
+        for partition in range(messages.partitions):
+            retained = await messages.retained(partition)
+            stop = min(retained.stop, self.ends.setdefault(partition, retained.stop))
+            partitions.append(_Unread(partition, range(retained.start, stop)))
+        self._unread = partitions
+        while left := [each for each in partitions if each.offsets]:
+            yield await self._step(messages, max(left, key=lambda each: each.newest_at))
+
+    async def _step(self, messages: HeldMessages, unread: _Unread) -> list[SeenJob]:
+        window = unread.offsets[-unread.window :]
+        rows = _last(await messages.finished(unread.partition, window), unread.step)
+        count = sum(row.stop - row.start for row in rows)
+        wanted: list[Held] = []
+        body_bytes = 0
+        oldest_at = unread.newest_at
+        async for step in messages.read(unread.partition, rows):
+            self.unreadable += step.unreadable
+            body_bytes += sum(len(held.message.body) for held in step.found)
+            wanted += filter(self._is_wanted, step.found)
+            if step.found:
+                first = step.found[0].message
+                oldest_at = min(oldest_at, first.source.log_time_us(first.offset) / SECOND_US)
+        jobs = [await self._scan.job_in(held) for held in await messages.with_states(wanted)]
+        stop = rows[0].start if count == unread.step else window.start
+        self.examined += count
+        self.unknown += sum(job.state == "unknown" for job in jobs if job)
+        self.ends[unread.partition] = stop
+        unread.offsets = range(unread.offsets.start, stop)
+        unread.newest_at = oldest_at
+        unread.window = _STEP_MESSAGES_MAX if rows else 2 * unread.window
+        if body_bytes:
+            unread.step = min(
+                4 * unread.step, _STEP_MESSAGES_MAX, 1 + count * PAGE_BYTES // body_bytes
+            )
+        return [job for job in jobs if job and job.state == "succeeded"]
+
+    def _is_wanted(self, held: Held) -> bool:
+        call = call_in(held.message.body)
+        if call is None:
+            return False
+        self.seen_tasks.add(call.task)
+        return self._task in {None, call.task}
+
+
+def _last(rows: list[Detail], count: int) -> list[Detail]:
+    """Return the last `count` messages of these rows."""
+    taken = []
+    for row in reversed(rows):
+        if count:
+            start = max(row.start, row.stop - count)
+            taken.append(row._replace(start=start))
+            count -= row.stop - start
+    return taken[::-1]
+
+
+def newest_first(job: SeenJob) -> tuple[float, int]:
+    """The key that sorts successes."""
+    return -job.enqueued_at, -job.place.offset
+
+
+@dataclass(slots=True)
+class SuccessList:
+    """A queue's newest successes. It stays valid if `fill` is cancelled."""
+
+    search: SuccessSearch
+    limit: int | None
+    jobs: list[SeenJob] = field(default_factory=list)
+    _left_out: dict[int, int] = field(default_factory=dict)
+    """By partition, the offset after the newest success that had no room."""
+
+    @property
+    def is_full(self) -> bool:
+        return len(self.jobs) == self.limit
+
+    @property
+    def next_ends(self) -> dict[int, int] | None:
+        """Where the next list continues; None if nothing is left."""
+        if self.search.is_complete and not self._left_out:
+            return None
+        return self.search.ends | self._left_out
+
+    @property
+    def since(self) -> float | None:
+        """The list has every success that was enqueued after this time."""
+        since = self.search.since
+        if since is not None and self._left_out:
+            return max(since, self.jobs[-1].enqueued_at)
+        return since
+
+    async def fill(self, messages_max: float = math.inf, foreign_max: float = math.inf) -> None:
+        """Stop after `messages_max` messages, or after `foreign_max` without any job. Raises: RaftqError."""
+        search = self.search
+        async with aclosing(search.steps()) as steps:
+            async for jobs in steps:
+                self.jobs += jobs
+                if self.limit is not None:
+                    self._keep_newest(self.limit)
+                if self.is_full and self.jobs[-1].enqueued_at >= search.unread_until:
+                    break
+                if search.examined >= (messages_max if search.seen_tasks else foreign_max):
+                    break
+        self.jobs.sort(key=newest_first)
+
+    def _keep_newest(self, limit: int) -> None:
+        self.jobs.sort(key=newest_first)
+        for job in self.jobs[limit:]:
+            _, partition, offset = job.place
+            self._left_out[partition] = max(self._left_out.get(partition, 0), offset + 1)
+        del self.jobs[limit:]

@@ -1,0 +1,103 @@
+"""When the ticks of a schedule are due. Times are microseconds since 1970."""
+
+from datetime import UTC, datetime, timedelta, tzinfo
+from typing import Final
+from zoneinfo import ZoneInfo
+
+from cronsim import CronSim
+
+from raftq.client.options import duration_us, shown
+from raftq.client.ports import SECOND_US
+from raftq.errors import InvalidArgument
+from raftq.parsing import Duration
+
+_EVERY_US_MIN: Final = SECOND_US // 10
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_MICROSECOND: Final = timedelta(microseconds=1)
+
+
+class Timing:
+    """It takes the arguments of a `raftq.Schedule`. Raises: InvalidArgument."""
+
+    def __init__(
+        self, cron: str | None, every: Duration | None, timezone: str | tzinfo | None
+    ) -> None:
+        self._every_us = _period_us(cron, every, timezone)
+        self._zone = _zone(timezone)
+        self._cron: str | None = None
+        self._seconds_us: list[int] = []
+        if cron is not None:
+            self._cron, self._seconds_us = _read_cron(cron)
+        self.cron = cron
+        self.every = self._every_us / SECOND_US or None
+
+    def __str__(self) -> str:
+        if self.every is None:
+            return f"{self.cron} ({self._zone})"
+        for unit, seconds in (("d", 86_400), ("h", 3_600), ("m", 60)):
+            if self.every % seconds == 0:
+                return f"every {self.every / seconds:.0f}{unit}"
+        return f"every {self.every:.12g}s"
+
+    @property
+    def noted_zone(self) -> str | int | None:
+        """The zone's name, or its fixed offset in seconds; None for UTC."""
+        offset = self._zone.utcoffset(None)
+        return str(self._zone) if offset is None else int(offset.total_seconds()) or None
+
+    def tick_after(self, time_us: int) -> int:
+        """Return the first tick that is later than this time."""
+        if self._cron is None:
+            return (time_us // self._every_us + 1) * self._every_us
+        # Only with five fields does cronsim keep a fixed time through daylight saving time.
+        minutes = CronSim(self._cron, self.local_time(time_us - 60 * SECOND_US))
+        ticks = (start + each for start in map(micros_of, minutes) for each in self._seconds_us)
+        # Within an hour that repeats, cronsim starts with the ticks of its first pass.
+        return next(tick for tick in ticks if tick > time_us)
+
+    def local_time(self, time_us: int) -> datetime:
+        """Return this time in the schedule's zone."""
+        return (_EPOCH + time_us * _MICROSECOND).astimezone(self._zone)
+
+
+def micros_of(time: datetime) -> int:
+    return (time - _EPOCH) // _MICROSECOND
+
+
+def _period_us(cron: str | None, every: Duration | None, timezone: object) -> int:
+    if (cron is None) == (every is None):
+        raise InvalidArgument('give either cron, such as "0 6 * * 1-5", or every, such as "5m"')
+    if every is None:
+        return 0
+    if timezone is not None:
+        raise InvalidArgument("every counts from 1970 in UTC; for a local time of day, use cron")
+    if (period_us := duration_us(every, "every")) < _EVERY_US_MIN:
+        raise InvalidArgument(f"every is at least 0.1 seconds, not {shown(every)}")
+    return period_us
+
+
+def _zone(timezone: str | tzinfo | None) -> tzinfo:
+    if timezone is None or timezone == "UTC":
+        return UTC
+    if isinstance(timezone, ZoneInfo | type(UTC)):
+        return timezone
+    try:
+        return ZoneInfo(str(timezone))
+    except (KeyError, ValueError, OSError):
+        raise InvalidArgument(
+            f'the time zone {shown(timezone)} is unknown; use a name such as "Europe/Paris", and '
+            "`pip install tzdata` if this system has no time zone database"
+        ) from None
+
+
+def _read_cron(cron: str) -> tuple[str, list[int]]:
+    """The five fields that select minutes, and the times within each of those."""
+    try:
+        next(parsed := CronSim(cron, _EPOCH))
+    except Exception as error:
+        reason = "it matches no date" if isinstance(error, StopIteration) else str(error).lower()
+        raise InvalidArgument(
+            f"cron {shown(cron)} is not valid: {reason}. Give the minute, hour, day of the month, "
+            'month and day of the week, such as "0 6 * * 1-5"'
+        ) from None
+    return " ".join(cron.split()[-5:]), [each * SECOND_US for each in sorted(parsed.seconds)]

@@ -1,0 +1,307 @@
+"""Writes a worker's notes for the tools, in the background. `raftq.calls.notes` reads them.
+
+Rules:
+1. No job and no tick waits for a note, or fails with one. A worker may lack the grants for the logs.
+2. A log is created by the first note that needs it.
+3. Nothing about an encrypted queue is written to a log that is not encrypted.
+4. A job that succeeds causes no write. Failures and ticks that follow each other closely share one.
+"""
+
+import asyncio
+import secrets
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from raftq.calls.format import MalformedTask, call_id_at, decode
+from raftq.calls.ids import JobId
+from raftq.calls.notes import (
+    FAILURES_LOG,
+    HEARTBEAT_SECONDS,
+    SCHEDULES_LOG,
+    FailureNote,
+    ScheduleNote,
+    TickNote,
+    WorkerNote,
+    error_type,
+    last_noted_ticks,
+    read_worker_notes,
+)
+from raftq.client import tracing
+from raftq.client.borrowed_keys import borrow_key
+from raftq.client.client import BaseClient
+from raftq.client.message import BaseMessage
+from raftq.client.ports import SECOND_US
+from raftq.client.producing.receipts import Receipt
+from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
+from raftq.jobs.core.queues import provide_queue
+from raftq.jobs.core.settings import Settings
+from raftq.jobs.core.startup import TaskSchedule
+from raftq.limits import MIB
+from raftq.task_groups import cancel_all
+from raftq.worker.jobs import JobEnding
+from raftq.worker.logs import escape, log
+
+_DAY_SECONDS: Final = 86_400
+_RETENTION: Final = {
+    SCHEDULES_LOG: {"retain_seconds": 7 * _DAY_SECONDS, "retain_bytes": 2 * MIB},
+    FAILURES_LOG: {"retain_seconds": 7 * _DAY_SECONDS, "retain_bytes": 16 * MIB},
+}
+_FAILURES_MAX: Final = 1_000
+"""In one message. A worker with more in one pause notes only the newest."""
+_FAILURE_PAUSE_SECONDS: Final = 0.25
+_TICK_PAUSE_SECONDS: Final = 10.0
+_CLOSE_SECONDS: Final = 2.0
+
+
+class _NoteLog:
+    """One of the logs, for a worker that uses `queues`."""
+
+    def __init__(
+        self, client: BaseClient[Any], settings: Settings, kind: str, queues: Sequence[str]
+    ) -> None:
+        self.name = settings.queue_prefix + kind
+        self.queues = queues
+        self._client = client
+        self._settings = settings
+        self._kind = kind
+        self._checked_id: int | None = None
+        self._refused_at: float | None = None
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether a write was refused a moment ago, so that another would only repeat the error."""
+        refused_at = self._refused_at
+        return refused_at is not None and time.monotonic() - refused_at < HEARTBEAT_SECONDS
+
+    @contextmanager
+    def ignoring_errors(self) -> Iterator[None]:
+        """Apply rule 1, and log the first refusal."""
+        try:
+            yield
+        except RaftqError as error:
+            self._checked_id = None
+            if error.retriable or isinstance(error, QueueNotFound):
+                return
+            if self._refused_at is None:
+                log.info(
+                    "`raftq job` and the dashboard will lack this worker's notes in %r: %s",
+                    self.name,
+                    escape(str(error)),
+                )
+            self._refused_at = time.monotonic()
+
+    async def check_grant(self) -> None:
+        """Ask first, because a denied request counts towards an operator's alerts. Raises: RaftqError."""
+        user = await self._client.whoami()
+        if not user.may("send", self.name):
+            raise AccessDenied(f"user {user.name!r} lacks the permission send on that log")
+
+    async def provide(self) -> None:
+        """Apply rules 2 and 3. Raises: RaftqError."""
+        if self._checked_id is not None:
+            with suppress(QueueNotFound):
+                if (await self._client.get_queue(self.name)).id == self._checked_id:
+                    return
+        await self.check_grant()
+        queues = [await self._client.get_queue(name) for name in self.queues]
+        has_encrypted_queue = any(queue.config.get("encrypted") for queue in queues)
+        results = self._settings.new_results_log(has_encrypted_queue=has_encrypted_queue)
+        options = {
+            "encrypted": results["encrypted"],
+            "audit_retention": 0,
+            **_RETENTION[self._kind],
+        }
+        found = await provide_queue(self._client, self.name, options)
+        if found.config.get("encrypted"):
+            borrow_key(self._client, self.name, self._settings.queues_with_keys)
+        elif has_encrypted_queue:
+            raise InvalidArgument("that log is not encrypted, but a queue is; delete the log")
+        self._checked_id = found.id
+
+    async def append(self, note: object) -> None:
+        """Raises: RaftqError."""
+        body = msgspec.json.encode(note)
+        await tracing.nested(partial(self._client.send, self.name, body, partition=0))
+
+
+class _FailureWriter:
+    """Notes where attempts have failed."""
+
+    def __init__(self, notes: _NoteLog) -> None:
+        self._log = notes
+        self._pending: deque[FailureNote] = deque(maxlen=_FAILURES_MAX)
+        self._has_pending = asyncio.Event()
+        self._writing = asyncio.Lock()
+
+    def add(self, note: FailureNote) -> None:
+        if not self._log.is_refused:
+            self._pending.append(note)
+            self._has_pending.set()
+
+    async def run(self) -> None:
+        while True:
+            await self._has_pending.wait()
+            self._has_pending.clear()
+            await self.write()
+            await asyncio.sleep(_FAILURE_PAUSE_SECONDS)
+
+    async def write(self) -> None:
+        async with self._writing:
+            if not self._pending or self._log.is_refused:
+                return
+            with self._log.ignoring_errors():
+                await self._log.provide()
+                notes = list(self._pending)
+                self._pending.clear()
+                await self._log.append(notes)
+
+
+class _ScheduleWriter:
+    """Notes the worker's schedules with their last ticks."""
+
+    def __init__(
+        self, client: BaseClient[Any], notes: _NoteLog, schedules: Sequence[TaskSchedule]
+    ) -> None:
+        self._client = client
+        self._log = notes
+        self._worker = secrets.token_hex(8)
+        self._started_at = time.monotonic()
+        self._has_ticked = asyncio.Event()
+        self._has_begun = asyncio.Event()
+        self._schedules = [_note_of(each) for each in schedules]
+        self._unfinished: dict[str, Receipt] = {}
+        """By schedule, the last tick while it may still succeed."""
+        for each, note in zip(schedules, self._schedules, strict=True):
+            each.schedule.on_sent = partial(self._tick_sent, note, each.schedule.body)
+
+    def _tick_sent(self, note: ScheduleNote, body: bytes, tick_us: int, receipt: Receipt) -> None:
+        due_at = tick_us / SECOND_US
+        place = note.queue, receipt.partition, receipt.offset
+        job_id = JobId(*place, call_id_at(decode(body), place, due_at))
+        note.last_tick = TickNote(due_at=due_at, job_id=str(job_id))
+        self._unfinished[note.name] = receipt
+        if not receipt.duplicate:
+            self._has_ticked.set()
+
+    async def run(self) -> None:
+        if self._schedules:
+            await self._inherit_ticks()
+            await self._write()
+        else:
+            await self._note_absence()
+        self._has_begun.set()
+        while self._schedules:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(HEARTBEAT_SECONDS - _TICK_PAUSE_SECONDS):
+                    await self._has_ticked.wait()
+            self._has_ticked.clear()
+            await self._write()
+            await asyncio.sleep(_TICK_PAUSE_SECONDS)
+
+    async def wait_for_first_note(self) -> None:
+        await self._has_begun.wait()
+
+    async def note_stop(self) -> None:
+        if self._schedules:
+            await self._write(has_stopped=True)
+
+    async def _note_absence(self) -> None:
+        """Say that this worker has no schedule, if others had. A deploy may have removed the last one."""
+        with suppress(RaftqError):
+            await self._log.check_grant()
+            await self._client.get_queue(self._log.name)
+            await self._write()
+
+    async def _inherit_ticks(self) -> None:
+        """Repeat the last ticks of earlier workers, or a monthly one would leave the log with their notes."""
+        with suppress(RaftqError):
+            user = await self._client.whoami()
+            if user.may("receive", self._log.name):
+                ticks = last_noted_ticks(await read_worker_notes(self._client, self._log.name))
+                for note in self._schedules:
+                    note.last_tick = note.last_tick or ticks.get((note.queue, note.name))
+
+    async def _write(self, *, has_stopped: bool = False) -> None:
+        if self._log.is_refused:
+            return
+        with self._log.ignoring_errors():
+            await self._log.provide()
+            for schedule in self._schedules:
+                with suppress(RaftqError):
+                    await self._check_outcome(schedule)
+            note = WorkerNote(
+                worker=self._worker,
+                uptime_seconds=round(time.monotonic() - self._started_at, 3),
+                queues=list(self._log.queues),
+                schedules=self._schedules,
+                has_stopped=has_stopped,
+            )
+            await self._log.append(note)
+
+    async def _check_outcome(self, note: ScheduleNote) -> None:
+        """Note a success, which the queue forgets long before a weekly schedule's next tick."""
+        tick = note.last_tick
+        receipt = self._unfinished.get(note.name)
+        if tick is None or receipt is None:
+            return
+        [status] = await self._client.message_status(note.queue, [receipt])
+        if note.last_tick is tick and status.state in {"acked", "discarded", "unknown"}:
+            del self._unfinished[note.name]
+            note.last_tick = msgspec.structs.replace(tick, has_succeeded=status.state == "acked")
+
+
+def _note_of(scheduled: TaskSchedule) -> ScheduleNote:
+    schedule = scheduled.schedule
+    return ScheduleNote(
+        name=schedule.name,
+        queue=schedule.queue,
+        task=decode(schedule.body).task,
+        cron=schedule.timing.cron,
+        every=schedule.timing.every,
+        timezone=schedule.timing.noted_zone,
+    )
+
+
+class NoteWriters:
+    """Writes one worker's notes from its creation until `close`, on the client's thread."""
+
+    def __init__(
+        self,
+        client: BaseClient[Any],
+        settings: Settings,
+        queue_names: Sequence[str],
+        schedules: Sequence[TaskSchedule],
+    ) -> None:
+        consumed = [settings.queue(name) for name in queue_names]
+        used = sorted({*consumed, *(each.schedule.queue for each in schedules)})
+        self._failures = _FailureWriter(_NoteLog(client, settings, FAILURES_LOG, consumed))
+        schedules_log = _NoteLog(client, settings, SCHEDULES_LOG, used)
+        self._schedules = _ScheduleWriter(client, schedules_log, schedules)
+        self._tasks = [
+            asyncio.create_task(self._failures.run()),
+            asyncio.create_task(self._schedules.run()),
+        ]
+
+    def job_ended(self, message: BaseMessage, ending: JobEnding) -> None:
+        if ending.failure and ending.location:
+            with suppress(MalformedTask):
+                job_id = escape(str(JobId.of(decode(message.body), message)))
+                self._failures.add(FailureNote(job_id, error_type(ending.failure), ending.location))
+
+    async def close(self, seconds: float) -> None:
+        """Write what is pending. An outage holds up the worker's stop only briefly."""
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(seconds, _CLOSE_SECONDS)):
+                    await self._failures.write()
+                    await self._schedules.wait_for_first_note()
+                    await cancel_all(self._tasks)
+                    await self._schedules.note_stop()
+        finally:
+            await cancel_all(self._tasks)
