@@ -240,7 +240,7 @@ class QueueDescription:
 
     @property
     def discarded(self) -> int:
-        """Messages removed without an acknowledgement."""
+        """Messages removed without an acknowledgement, including those that its filter has rejected."""
         return self.counts.discarded
 
     @property

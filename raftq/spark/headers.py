@@ -8,9 +8,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raftq import batch
-from raftq.batch import HeaderValue
 from raftq.batch.returned import MARKER, addressee_of
 from raftq.errors import ProtocolError
+from raftq.near_misses import header_text
 
 HEADERS: Final = pa.map_(pa.string(), pa.string())
 
@@ -42,11 +42,3 @@ def header_maps(raw: pa.Array) -> pa.Array:
         for encoded in distinct.dictionary.to_numpy(zero_copy_only=False)
     ]
     return pa.array(maps, HEADERS).take(distinct.indices)
-
-
-def header_text(value: HeaderValue) -> str | None:
-    if isinstance(value, bytes):
-        return value.decode("utf-8", "backslashreplace")
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    return None if value is None else str(value)

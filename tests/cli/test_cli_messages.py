@@ -95,7 +95,8 @@ def test_received_messages_are_printed_and_acknowledged(client, run):
     assert result.exit_code == 0
     assert result.stdout_bytes == b"one\n\xff\n"
     assert [message.offset for message in client.acked] == [10, 11]
-    assert client.calls[0][2] == {
+    assert [name for name, *_ in client.calls[:2]] == ["describe_queue", "receive"]
+    assert client.calls[1][2] == {
         "max_messages": 2,
         "wait": 0.5,
         "subscription": "default",

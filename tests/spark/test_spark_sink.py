@@ -112,6 +112,18 @@ def write_as_release_2(cluster, name, write_id, version, tasks):
     Connection.resolve(cluster.url).call(publish)
 
 
+def test_a_near_miss_has_a_warning_unless_headers_are_written_as_text(cluster):
+    name = cluster.queue()
+    connection = Connection.resolve(cluster.url)
+    connection.call(lambda client: client.subscribe(name, "billing", filter={"type": "order.*"}))
+    headers = [{"key": "type", "value": b"order.paid"}, {"key": "trace", "value": b"\xff"}]
+    batches = [pa.record_batch({"body": [b"x"], "headers": pa.array([headers])})]
+    with pytest.warns(UserWarning, match=r"'billing'.*'type' is bytes.*headersAsText"):
+        write(cluster, name, batches)
+    write(cluster, name, batches, version=1, headersAsText="true")
+    assert cluster.messages(name)[1].headers == {"type": "order.paid", "trace": b"\xff"}
+
+
 def test_keys_choose_partitions_as_in_the_client_and_keep_their_order(cluster):
     name = cluster.queue(partitions=4, compression="lz4")
     write(cluster, name, [rows(range(100)), rows(range(100, 200))])

@@ -29,6 +29,7 @@ from raftq.cli.framework.output import (
     printing_client_warnings,
 )
 from raftq.client.client import AsyncClient
+from raftq.client.consuming.new_subscription import describe_new, is_missing
 from raftq.client.consuming.reader import Reader
 from raftq.client.filter_text import parse_filter_flags
 from raftq.client.message import BaseMessage, Message
@@ -140,26 +141,13 @@ def _require_output() -> None:
 async def _prepare_subscription(
     client: AsyncClient, queue: str, subscription: str, wanted: Filter | None, *, as_json: bool
 ) -> None:
-    """Create or check its filter, and point out a new subscription.
-
-    If its name is a typo, it would retain messages unnoticed.
-    """
-    is_new = subscription != DEFAULT_SUBSCRIPTION and await _is_missing(client, queue, subscription)
+    """Create or check its filter, and point out a new subscription."""
+    is_new = await is_missing(client, queue, subscription)
     if wanted is not None:
         with printing_client_warnings(as_json=as_json):
             await client.subscribe(queue, subscription, filter=wanted)
     if is_new:
-        kept = "every message" if wanted is None else "every later message that matches"
-        print_note(
-            f"{subscription} is a new subscription of {queue} and retains {kept} until "
-            f"it is consumed; to delete it: raftq queue unsubscribe {queue} {subscription}"
-        )
-
-
-async def _is_missing(client: AsyncClient, queue: str, subscription: str) -> bool:
-    if any(queue in dead["queues"] for dead in (await client.status()).get("dead_groups", ())):
-        return False  # Describing needs every partition; receiving does not.
-    return subscription not in (await client.describe_queue(queue)).subscriptions
+        print_note(describe_new(queue, subscription, has_filter=wanted is not None))
 
 
 def tail(

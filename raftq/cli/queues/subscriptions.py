@@ -25,6 +25,8 @@ from raftq.cli.framework.output import (
 from raftq.cli.framework.tables import print_table
 from raftq.client.client import AsyncClient
 from raftq.client.filter_text import filter_as_json, filter_as_text, parse_filter_flags
+from raftq.client.results import SubscriptionCounts
+from raftq.errors import InvalidArgument
 from raftq.plurals import counted
 
 SubscriptionArgument = Annotated[
@@ -89,16 +91,66 @@ def unsubscribe(
     subscription: SubscriptionArgument,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only count what it would drop.")
+    ] = False,
 ) -> None:
-    """Delete a subscription with its unsettled messages. Other subscriptions keep theirs.
+    """Delete a subscription with its messages and dead letters, and count them.
+
+    Other subscriptions keep theirs. The counts are from just before the deletion.
 
     ```
+    raftq queue unsubscribe orders debugging --dry-run
     raftq queue unsubscribe orders debugging
     ```
     """
-    with_client(servers, lambda client: client.unsubscribe(name, subscription))
-    text = f"{subscription} is not subscribed to {name} any more"
-    print_result(as_json, text, name=name, subscription=subscription, subscribed=False)
+
+    async def work(client: AsyncClient) -> SubscriptionCounts | None:
+        found = (await client.describe_queue(name)).subscriptions
+        if not dry_run:
+            await client.unsubscribe(name, subscription)
+        elif list(found) == [subscription]:
+            raise InvalidArgument(
+                f"{subscription!r} is the last subscription of {name!r}, and cannot be deleted; "
+                "subscribe another first, or delete the queue"
+            )
+        return found.get(subscription)
+
+    counts = with_client(servers, work)
+    if counts is None:
+        text = f"{name} has no subscription {subscription}, so there is nothing to drop"
+    elif dry_run:
+        text = f"unsubscribing {subscription} from {name} would drop {_describe_held(counts)}"
+    else:
+        text = (
+            f"{subscription} is not subscribed to {name} any more; dropped {_describe_held(counts)}"
+        )
+    fields: dict[str, object] = {"subscribed": dry_run and counts is not None}
+    held = _held(counts or SubscriptionCounts())
+    if dry_run:
+        fields["dry_run"] = True
+    if dry_run or any(held.values()):
+        fields["dropped"] = held
+    print_result(as_json, text, name=name, subscription=subscription, **fields)
+
+
+def _held(counts: SubscriptionCounts) -> dict[str, int]:
+    return {
+        "ready": counts.ready,
+        "delayed": counts.delayed,
+        "in_flight": counts.in_flight,
+        "dead": counts.dead,
+    }
+
+
+def _describe_held(counts: SubscriptionCounts) -> str:
+    total = sum(_held(counts).values())
+    if not total:
+        return "no messages"
+    return (
+        f"{counted(total, 'message')}: {counts.ready} ready, {counts.delayed} scheduled or "
+        f"delayed, {counts.in_flight} in flight, {counts.dead} dead"
+    )
 
 
 def cancel(

@@ -86,6 +86,7 @@ from raftq.queue.producing.conditions import Conditions
 from raftq.queue.producing.delivery_options import check_options
 from raftq.queue.producing.gaps import declared_gap
 from raftq.queue.producing.key_placement import misplaced_key
+from raftq.queue.producing.largest_backlog import cause_of_refusal
 from raftq.queue.producing.publish import check_batch, message_sizes
 from raftq.queue.producing.state_budget import StateBudget
 from raftq.queue.replies import Published, no_partition
@@ -711,11 +712,13 @@ def _over(
     bytes_max = config.bytes_share(partition.number)
     if messages_max and messages + count > messages_max:
         held = f"{messages} of {messages_max} messages"
+        cause = cause_of_refusal(partition, in_bytes=False)
     elif bytes_max and message_bytes + size > bytes_max:
         held = f"{message_bytes} of {bytes_max} bytes"
+        cause = cause_of_refusal(partition, in_bytes=True)
     else:
         return None
     return QueueFull(
         f"queue {partition.queue}, partition {partition.number} holds {held}, and {count} messages "
-        f"of {size} bytes more do not fit; consume, or raise the limit"
+        f"of {size} bytes more do not fit{cause}; consume, or raise the limit"
     )

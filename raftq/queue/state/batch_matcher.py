@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from raftq.batch import decode_headers, significant_bits
 from raftq.errors import ProtocolError
 from raftq.filters import Matcher
+from raftq.near_misses import Headers, NearMissFinder
 
 _CACHED_RESULTS: Final = 1_024
 _CACHED_BYTES: Final = 512
@@ -26,9 +27,13 @@ _LAYOUTS_PER_LENGTH: Final = 4
 _DECODING_STEPS: Final = 3
 """For each header, and once more for each message."""
 _BYTES_PER_STEP: Final = 256
+_SAMPLES_MAX: Final = 32
+_SAMPLE_BYTES_MAX: Final = 4_096
+"""Longer headers are not kept as possible near misses."""
 
 _compile: Final = lru_cache(maxsize=4)(Matcher)
 """The partitions of a queue share one matcher, which can take megabytes."""
+_compile_finder: Final = lru_cache(maxsize=4)(NearMissFinder)
 
 
 class Matches(NamedTuple):
@@ -74,11 +79,30 @@ class BatchMatcher:
     def __init__(self, texts: Sequence[str]) -> None:
         self._texts = tuple(texts)
         self._cache = _Cache()
+        self._sample: dict[bytes, None] = {}
+        """Encoded headers that may be near misses. They are for statistics alone."""
 
     @cached_property
     def _matcher(self) -> Matcher:
         """It is compiled on first use, because a restore adds the subscriptions one by one."""
         return _compile(self._texts)
+
+    @cached_property
+    def _finder(self) -> NearMissFinder:
+        return _compile_finder(self._texts)
+
+    def take_near_misses(self) -> dict[str, Headers]:
+        """Return the filters that have had a near miss since the last call, each with an example."""
+        if not self._sample:
+            return {}
+        sample = list(map(decode_headers, self._sample))
+        self._sample = {}
+        self._cache = _Cache()  # Cached headers are not decoded, so a repeat would go unseen.
+        return {
+            self._texts[position]: headers
+            for headers in sample
+            for position in self._finder.missed(headers)
+        }
 
     def match_all(self, encoded: Sequence[bytes], most: int = sys.maxsize) -> Matches:
         """Match each message's encoded headers. After more than `most` steps it gives up, without masks."""
@@ -100,6 +124,9 @@ class BatchMatcher:
                 steps += pattern_steps + decoding_steps
                 if steps > most:
                     return Matches([], steps, error)
+                has_room = len(self._sample) < _SAMPLES_MAX and len(each) <= _SAMPLE_BYTES_MAX
+                if has_room and self._finder.may_miss(headers):
+                    self._sample[each] = None
                 if headers and cache.room:
                     cache.put(each, significant_bits(each, matcher.reads), mask)
                     steps += decoding_steps

@@ -13,6 +13,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.server.admin.consumer_list import consumers_in_group
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.subscription_status import subscription_statuses
+from raftq.server.admin.topic_reasons import full_partitions, fullest
 from raftq.server.dead_letters.forwarder import DeadLetterForwarder
 from raftq.server.deleted_data import add_deleted_data
 from raftq.server.erasure import Erasure
@@ -89,7 +90,7 @@ class GroupDescription:
         receivers = [
             each.name for each in self.stats.receivers() if each.receives_from((group, queue, name))
         ]
-        return {
+        part: ops.GroupPart = {
             "partitions": rows,
             "outlooks": statuses,
             "subscriptions": sorted(names),
@@ -102,6 +103,13 @@ class GroupDescription:
                 "errors": failures.errors.most_common(_ERRORS_MAX),
             },
         }
+        if full := fullest(full_partitions(states)):
+            part["full"] = full
+        if name in statuses and (filter_text := statuses[name].get("filter")):
+            self.stats.near_misses.collect(states)
+            if miss := self.stats.near_misses.latest(queue, name, filter_text):
+                part["near_miss"] = miss._asdict()
+        return part
 
     def _statuses(
         self, group: Group, partitions: Iterable[PartitionStats]

@@ -7,7 +7,8 @@ table, and may be a few seconds old. Each reason has a stable code, advice, and 
     not promoted              standby, and no other reason
     being deleted             deleting
     unavailable               no_leader, partition_moving, replica_damaged
-    rejects publishes         disk_full
+    rejects publishes         disk_full, queue_full (see topic_reasons.py)
+    loses messages            near_miss
     dead letters are stuck    not_forwarded
     held by an option         paused, or the names of delivery limits (see limit_reasons.py)
     a backlog is being read   indexing
@@ -30,6 +31,7 @@ from raftq import levels
 from raftq.filters import describe_filter
 from raftq.host.alarms import full_text
 from raftq.limits import MAX_FAILED_SPANS, SECOND
+from raftq.near_misses import NearMiss
 from raftq.plurals import counted
 from raftq.presence.facts import Consumer
 from raftq.queue.administration.queries import HOLDERS_MAX
@@ -38,10 +40,12 @@ from raftq.queue.ordering.message_groups import SEARCH_WINDOW
 from raftq.queue.ordering.per_key import WINDOW
 from raftq.queue.state.throttle import PAUSED
 from raftq.server.admin.limit_reasons import limit_reasons
+from raftq.server.admin.topic_reasons import near_miss, queue_full
 from raftq.server.stats.failures import DIED_WITHIN_MINUTES, REPEATED_FAILURES, Failures, is_failing
 from raftq.server.stats.lease_clients import RECENT_MICROS
 from raftq.server.stats.rates import WINDOW_SECONDS
 from raftq.wire import operations as ops
+from raftq.wire.operations.internal import FullPartition
 
 _NAMED_MAX: Final = 3
 """The number of consumers or cursors named in a reason's text. Its facts list more."""
@@ -140,6 +144,8 @@ class Situation(NamedTuple):
     log: Log | None = None
     consumers: Sequence[ops.NamedConsumer] = ()
     failures: Failures | None = None
+    fullest: FullPartition | None = None
+    near_miss: NearMiss | None = None
 
 
 def reasons(state: Situation) -> Iterator[Reason]:
@@ -152,6 +158,10 @@ def reasons(state: Situation) -> Iterator[Reason]:
     yield from (_damaged(each) for each in state.damages if not each.is_led_elsewhere)
     for node in state.full:
         yield Reason("disk_full", full_text(node), {"node": node})
+    if state.fullest is not None:
+        yield Reason(*queue_full(state.queue, state.config.overflow, state.fullest))
+    if state.near_miss is not None:
+        yield Reason(*near_miss(state.near_miss))
     if state.not_forwarded:
         yield _not_forwarded(state, state.not_forwarded)
     if state.status is not None:

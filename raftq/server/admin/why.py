@@ -12,6 +12,7 @@ from raftq.errors import Busy, InvalidArgument, QueueNotFound
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.limits import MAX_CURSORS
 from raftq.metadata import Queue
+from raftq.near_misses import NearMiss
 from raftq.presence.facts import TROUBLE, Consumers, consumers_of, key, load_of
 from raftq.queue.config import QueueConfig
 from raftq.server.admin.consumer_list import joined_consumers
@@ -26,6 +27,7 @@ from raftq.server.admin.reasons import (
     standby,
 )
 from raftq.server.admin.subscription_status import joined_by_name
+from raftq.server.admin.topic_reasons import fullest
 from raftq.server.context import NodeContext
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.fan_out import by_group
@@ -81,6 +83,13 @@ def _failures(parts: Iterable[ops.GroupPart]) -> Failures:
             total.postponed += failures["postponed"]
             total.errors.update(dict(failures["errors"]))
     return total
+
+
+def _near_miss(parts: Iterable[ops.GroupPart]) -> NearMiss | None:
+    for part in parts:
+        if miss := part.get("near_miss"):
+            return NearMiss(header=miss["header"], sent=miss["sent"], wanted=miss["wanted"])
+    return None
 
 
 async def _log(call: ServerCall, queue: Queue, replies: list[Reply]) -> Log | None:
@@ -187,6 +196,8 @@ class _Collector:
             self._slow(groups),
             consumers=joined_consumers(replies, subscription, reported),
             failures=_failures(replies.values()),
+            fullest=fullest(each["full"] for each in replies.values() if "full" in each),
+            near_miss=_near_miss(replies.values()),
         )
 
     def _slow(self, groups: list[GroupId]) -> list[ops.Slow]:

@@ -5,7 +5,7 @@ samples the node. Values are rounded, so that small changes cause no update.
 """
 
 from asyncio import TimerHandle
-from collections.abc import Callable, Container, Sized
+from collections.abc import Callable, Container, Iterator, Sized
 from typing import Any, Final, Protocol, cast
 
 from raftq.ids import GroupId, Micros, Partition, QueueId
@@ -29,11 +29,14 @@ from raftq.presence.facts import (
     rounded,
     slow_in,
 )
+from raftq.queue.machine import QueueMachine
+from raftq.queue.state.partition import Partition as PartitionState
 from raftq.server.context import NodeContext
 from raftq.server.stats import consumers
 from raftq.server.stats.elastic import ElasticPartitions
 from raftq.server.stats.failures import ForwardedDeaths
 from raftq.server.stats.lease_clients import LeaseActivity
+from raftq.server.stats.near_misses import RecentNearMisses
 from raftq.server.stats.queues_in_use import QueuesInUse
 from raftq.server.stats.rates import RateCounters
 from raftq.wire import operations as ops
@@ -71,6 +74,7 @@ class NodeStats:
         self.counts = RateCounters(context.now)
         self.lease_activity = LeaseActivity(context.now)
         self.deaths = ForwardedDeaths()
+        self.near_misses = RecentNearMisses(context.now, context.metadata.name_of)
         self.in_use = QueuesInUse()
         self.elastic = ElasticPartitions(context, self.total)
         self._context = context
@@ -161,6 +165,7 @@ class NodeStats:
     def _sample(self, now: Micros, replica: StatusReplica) -> None:
         self.counts.second_passed()
         self.elastic.second_passed()
+        self.near_misses.collect(self._partitions_with_sends())
         metadata = self._context.metadata.machine
         for group in metadata.groups() if metadata is not None else ():
             local = self._context.host.groups.get(group.group)
@@ -171,6 +176,15 @@ class NodeStats:
         self._reported = self._facts()
         replica.set_facts(self._reported)
         self._late = 0
+
+    def _partitions_with_sends(self) -> Iterator[PartitionState]:
+        """Yield the partitions that this node leads, of the queues that have had messages lately."""
+        rates = self.counts.by_partition()
+        queues = dict.fromkeys(queue for (queue, _), each in rates.items() if each.published)
+        for group in self._context.host.groups.values():
+            if group.leading and isinstance(group.machine, QueueMachine):
+                for queue in queues:
+                    yield from group.machine.partitions_of(queue)
 
     def _facts(self) -> dict[str, Any]:
         """This node's row, the most important entries first."""

@@ -88,6 +88,17 @@ class GroupFailures(TypedDict):
     errors: list[Annotated[tuple[str, int], "error, messages"]]
 
 
+class FullPartition(TypedDict):
+    """A partition near its share of the limit `option`, and the subscription with its largest backlog."""
+
+    partition: int
+    option: str
+    used: int
+    limit: int
+    subscription: str
+    messages: int
+
+
 class GroupPart(TypedDict):
     partitions: list[PartitionStatus]
     outlooks: dict[str, SubscriptionStatus]
@@ -96,6 +107,8 @@ class GroupPart(TypedDict):
     erasure: NotRequired[ErasureStatus]
     consumers: NotRequired[list[ConsumerRow]]
     failures: NotRequired[GroupFailures]
+    full: NotRequired[FullPartition]
+    near_miss: NotRequired[dict[str, str]]
 
 
 GROUP_DESCRIBE = Operation(

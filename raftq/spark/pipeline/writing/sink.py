@@ -23,10 +23,11 @@ from pyspark import TaskContext
 from pyspark.sql import types
 from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
 
-from raftq.batch import decode_headers, encode_headers
+from raftq.batch import HeaderValue, decode_headers, encode_headers
 from raftq.client.partitions import PartitionWriter
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError
+from raftq.near_misses import NearMiss, header_text
 from raftq.plurals import counted
 from raftq.spark.client import PipelineClient, ProducerPosition
 from raftq.spark.connection import Connection
@@ -34,6 +35,7 @@ from raftq.spark.options import LIVE, Options
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.writing import identity, stored_rows
 from raftq.spark.pipeline.writing.fencing import DRIVER, take_token
+from raftq.spark.pipeline.writing.filter_check import FilterCheck, filters_of, warn_of_near_misses
 from raftq.spark.pipeline.writing.stored_rows import Runs, StoredRows
 from raftq.spark.pipeline.writing.write_history import (
     QUERY_ID_ADVICE,
@@ -62,6 +64,7 @@ class Written(WriterCommitMessage):
     write: WriteRun | None = field(default=None, compare=False)
     matched: Runs = field(default_factory=list, compare=False)
     own: Runs = field(default_factory=list, compare=False)
+    near_misses: dict[str, NearMiss] = field(default_factory=dict, compare=False)
 
 
 def _input_columns(schema: types.StructType) -> dict[str, int]:
@@ -104,11 +107,27 @@ def _is_headers(kind: types.DataType) -> bool:
     return isinstance(key, types.StringType | types.NullType) and isinstance(value, _HEADER_VALUES)
 
 
-def _raw_headers(headers: pa.Array) -> pa.Array:
+def _as_text(value: HeaderValue) -> HeaderValue:
+    """Convert a header's value. Bytes that are not UTF-8 stay as they are, so that nothing is lost."""
+    if not isinstance(value, bytes):
+        return header_text(value)
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return value
+
+
+def _raw_headers(headers: pa.Array, *, as_text: bool) -> pa.Array:
     def encode(value: Any) -> bytes:
+        found = read(value)
+        if as_text:
+            found = {name: _as_text(each) for name, each in found.items()}
+        return encode_headers(found)
+
+    def read(value: Any) -> Mapping[str, HeaderValue]:
         if isinstance(value, bytes):
             try:
-                return encode_headers(decode_headers(value))
+                return decode_headers(value)
             except ProtocolError as error:
                 raise InvalidArgument(
                     f"binary headers must come from raw_headers: {error}"
@@ -119,7 +138,7 @@ def _raw_headers(headers: pa.Array) -> pa.Array:
         found: dict[str, Any] = dict(pairs)
         if len(found) != len(pairs):
             raise InvalidArgument("a row has two headers of the same name")
-        return encode_headers(found)
+        return found
 
     if pa.types.is_map(headers.type) and not len(headers.keys):
         return pa.nulls(len(headers), pa.binary())
@@ -245,15 +264,19 @@ class _Sink:
         self._columns = _input_columns(schema)
         self._connection = Connection.of(options)
         self._is_idempotent = options.flag("idempotent")
+        self._has_text_headers = options.choice("headersAsText", "false", "true") == "true"
         name, *others = options.queues()
         if others:
             raise InvalidArgument("option queue must name one queue in a write")
 
         self._ends: tuple[int, ...] | None = None
         self._token: int | None = None
+        self._filters: dict[str, str] = {}
 
         async def begin_run(client: PipelineClient) -> QueueInfo:
             queue = await client.queue_info(name)
+            if "headers" in self._columns:
+                self._filters = await filters_of(client, name)
             if not (can_rerun and self._is_idempotent):
                 return queue
             self._token = await take_token(client, queue)
@@ -273,7 +296,9 @@ class _Sink:
         arrays = [
             given.get("key", nothing).cast(pa.binary()),
             given["body"].cast(pa.binary()),
-            _raw_headers(given["headers"]) if "headers" in given else nothing,
+            _raw_headers(given["headers"], as_text=self._has_text_headers)
+            if "headers" in given
+            else nothing,
         ]
         return pa.record_batch(arrays, names=blocks.CONTENT)
 
@@ -301,12 +326,16 @@ class _Sink:
         write = WriteRun(
             write_id, version, stream, self._ends, self._token, former_stream, is_query_unknown
         )
+        check = FilterCheck(self._filters)
         with self._connection.on_thread() as (thread, client):
             attempt = _Attempt(client, self._queue, write, task)
             thread.run(attempt.open(self._is_idempotent))
             for rows in chain([first], contents):
                 thread.run(attempt.write(rows))
-            return thread.run(attempt.finish())
+                check.examine(rows["raw_headers"])
+            written = thread.run(attempt.finish())
+        written.near_misses = check.near_misses
+        return written
 
     def finish_write(self, messages: Sequence[WriterCommitMessage | None]) -> None:
         """On the driver: publish the rows that were skipped for a message that another row took."""
@@ -325,6 +354,8 @@ class _Sink:
             matched = np.concatenate([matched, stored_rows.from_runs(surplus.matched)])
         if write.token is not None:
             self._connection.call(lambda client: write.fence(client, self._queue).commit())
+        near_misses = {name: miss for each in results for name, miss in each.near_misses.items()}
+        warn_of_near_misses(self._queue.name, near_misses)
         own = stored_rows.from_runs([run for each in results for run in each.own])
         if unmatched := len(np.setdiff1d(own, matched)):
             warnings.warn(
@@ -357,7 +388,15 @@ class QueueWriter(_Sink, DataSourceArrowWriter):
             raise InvalidArgument('a queue cannot be overwritten; use .mode("append")')
         parsed = Options(options)
         parsed.warn_unknown(
-            (*LIVE, "idempotent", "writeId", "writeVersion", "queryId", "trustWriteId")
+            (
+                *LIVE,
+                "idempotent",
+                "headersAsText",
+                "writeId",
+                "writeVersion",
+                "queryId",
+                "trustWriteId",
+            )
         )
         self._id = parsed.text("writeId") or secrets.token_hex(16)
         self._version = parsed.number("writeVersion", minimum=0)
@@ -407,7 +446,7 @@ class QueueStreamWriter(_Sink, DataSourceStreamArrowWriter):
 
     def __init__(self, options: Mapping[str, str], schema: types.StructType) -> None:
         parsed = Options(options)
-        parsed.warn_unknown((*LIVE, "idempotent"))
+        parsed.warn_unknown((*LIVE, "idempotent", "headersAsText"))
         self._checkpoint = identity.checkpoint_name(parsed.text("checkpointLocation") or "")
         super().__init__(parsed, schema, can_rerun=True)
 

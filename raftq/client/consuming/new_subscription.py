@@ -1,0 +1,34 @@
+"""Lets a command say that it creates a subscription. A mistyped one would retain messages unnoticed."""
+
+import asyncio
+import shlex
+from contextlib import suppress
+from typing import Any, Final
+
+from raftq.client.api import QueueClient
+from raftq.errors import RaftqError
+
+_LOOK_SECONDS: Final = 2.0
+"""Describing a queue needs every partition. Receiving does not, so it must not wait for long."""
+
+
+async def is_missing(client: QueueClient[Any], queue: str, subscription: str) -> bool:
+    """Whether the queue is known to lack the subscription. The receive that follows reports errors."""
+    with suppress(RaftqError, TimeoutError):
+        async with asyncio.timeout(_LOOK_SECONDS):
+            found = await client.describe_queue(queue)
+        is_in_service = not found.is_standby and not found.restoring_from
+        return is_in_service and subscription not in found.subscriptions
+    return False
+
+
+def describe_new(queue: str, subscription: str, *, has_filter: bool) -> str:
+    """Say what a new subscription retains, and how to delete it."""
+    kept = "every later message that matches" if has_filter else "every message"
+    names = [queue, subscription]
+    if any(name.startswith("-") for name in names):
+        names.insert(0, "--")
+    return (
+        f"{subscription} is a new subscription of {queue} and retains {kept} until it is "
+        f"consumed; if it was created by mistake: raftq queue unsubscribe {shlex.join(names)}"
+    )

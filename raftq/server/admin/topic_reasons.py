@@ -1,0 +1,67 @@
+"""The findings of `why` for a queue that one of its subscriptions fills, and for a near miss. No I/O."""
+
+import shlex
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from raftq.near_misses import NearMiss
+from raftq.plurals import counted
+from raftq.queue.config import REJECT
+from raftq.queue.producing.largest_backlog import largest_backlog
+from raftq.queue.state.partition import Partition
+from raftq.server.admin.limit_reasons import Finding
+from raftq.wire.operations.internal import FullPartition
+
+_NEARLY_FULL: Final = 0.9
+"""A batch is refused before the limit is reached."""
+
+
+def full_partitions(partitions: Iterable[Partition]) -> Iterator[FullPartition]:
+    """Yield those with several subscriptions that are nearly full, or lack room for an average message."""
+    for partition in partitions:
+        config, backlog = partition.config, partition.backlog
+        for option, used, limit in (
+            ("max_messages", backlog.messages, config.messages_share(partition.number)),
+            ("max_bytes", backlog.message_bytes, config.bytes_share(partition.number)),
+        ):
+            has_room = used + used // max(backlog.messages, 1) <= limit
+            if not limit or (has_room and used < _NEARLY_FULL * limit):
+                continue
+            largest = largest_backlog(partition, in_bytes=option == "max_bytes")
+            if largest is not None:
+                yield FullPartition(
+                    partition=partition.number,
+                    option=option,
+                    used=used,
+                    limit=limit,
+                    subscription=largest.name,
+                    messages=largest.unfinished,
+                )
+
+
+def fullest(partitions: Iterable[FullPartition]) -> FullPartition | None:
+    return max(partitions, key=lambda each: each["used"] / each["limit"], default=None)
+
+
+def queue_full(queue: str, overflow: str, full: FullPartition) -> Finding:
+    name = full["subscription"]
+    if overflow == REJECT:
+        effect = "a message that does not fit is refused, whichever wants it"
+    else:
+        effect = "new messages evict the oldest of any"
+    command = shlex.join(["raftq", "queue", "why", queue, f"--subscription={name}"])
+    text = (
+        f"subscription {name!r} fills the queue, with {counted(full['messages'], 'message')} in "
+        f"partition {full['partition']}, which uses {full['used']} of the {full['limit']} that "
+        f"{full['option']} allows it. All subscriptions share that limit, so {effect}. Consume or "
+        f"unsubscribe it, or raise the limit; `{command}` shows what it waits for"
+    )
+    return "queue_full", text, dict(full)
+
+
+def near_miss(miss: NearMiss) -> Finding:
+    text = (
+        f"the filter has rejected messages only for a header's type: {miss}. Send that type, or "
+        "give the filter the value in both types"
+    )
+    return "near_miss", text, miss._asdict()

@@ -1,0 +1,71 @@
+"""Logs the near misses of filters on their leader, and remembers them for `why`."""
+
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from raftq.ids import QueueId
+from raftq.limits import SECOND
+from raftq.near_misses import Headers, NearMiss, explain_miss
+from raftq.observability.logs import logger
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+
+_log = logger("raftq.server")
+
+_LOG_EVERY_MICROS: Final = 60 * SECOND
+_KEPT_MICROS: Final = 900 * SECOND
+"""As long as the alert RaftqMessagesUnmatched lasts."""
+
+
+class _Key(NamedTuple):
+    """A subscription with its filter, so that a corrected filter starts afresh."""
+
+    queue: QueueId
+    subscription: str
+    filter: str
+
+
+class _Seen(NamedTuple):
+    """A near miss, and when it was logged."""
+
+    miss: NearMiss
+    at: int
+
+
+class RecentNearMisses:
+    """The last near miss of each subscription."""
+
+    def __init__(self, now: Callable[[], int], name_of: Callable[[QueueId], str | None]) -> None:
+        self._now = now
+        self._name_of = name_of
+        self._seen: dict[_Key, _Seen] = {}
+
+    def collect(self, partitions: Iterable[Partition]) -> None:
+        """Examine the headers that these partitions have set aside, and forget old near misses."""
+        oldest = self._now() - _KEPT_MICROS
+        self._seen = {key: seen for key, seen in self._seen.items() if seen.at > oldest}
+        for partition in partitions:
+            matcher = partition.filters.matcher
+            if matcher is None or not (examples := matcher.take_near_misses()):
+                continue
+            for subscription in partition.subscriptions.values():
+                if subscription.filter in examples:
+                    self._note(partition.queue, subscription, examples[subscription.filter])
+
+    def latest(self, queue: QueueId, subscription: str, filter_text: str) -> NearMiss | None:
+        seen = self._seen.get(_Key(queue, subscription, filter_text))
+        return None if seen is None else seen.miss
+
+    def _note(self, queue: QueueId, subscription: Subscription, headers: Headers) -> None:
+        key = _Key(queue, subscription.name, subscription.filter)
+        now = self._now()
+        if key in self._seen and now - self._seen[key].at < _LOG_EVERY_MICROS:
+            return
+        miss = explain_miss(subscription.filter, headers)
+        self._seen[key] = _Seen(miss, now)
+        _log.warning(
+            "a filter rejects messages only for the type of a header",
+            queue=self._name_of(queue),
+            subscription=subscription.name,
+            reason=str(miss),
+        )
