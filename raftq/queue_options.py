@@ -327,6 +327,11 @@ def options_of(config: Mapping[str, Any]) -> dict[str, Any]:
     return options
 
 
+def is_redrive_record(label: str) -> bool:
+    """Whether a gateway records a move task under this label. No declaration of a queue has to name it."""
+    return label.startswith(("aws:Move:", "aws:Redriven:"))
+
+
 def filter_bits(config: Mapping[str, Any]) -> int:
     """The bits of `FILTERS_LABEL`, which is a Bloom filter of the names that have had a filter."""
     try:

@@ -7,7 +7,7 @@ from typing import Any
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument, QueueExists
 from raftq.limits import SECOND
-from raftq.queue_options import OPTIONS, Values
+from raftq.queue_options import OPTIONS, Values, is_redrive_record
 from raftq.rates import exact_rate, parse_rate
 
 _log = logging.getLogger("raftq.client")
@@ -38,8 +38,8 @@ def differences(queue: QueueSummary, given: Mapping[str, Any]) -> Iterator[str]:
     options: Mapping[str, Any] = queue.options
     for name, value in given.items():
         if name == "labels":
-            present = options.get(name, {})
-            is_same = present == (value or {})
+            present = _declared_labels(options.get(name, {}))
+            is_same = present == _declared_labels(value or {})
         else:
             option = OPTIONS[name]
             present = options.get(name, option.default)
@@ -49,6 +49,10 @@ def differences(queue: QueueSummary, given: Mapping[str, Any]) -> Iterator[str]:
             is_same = name == "paused" or stored == _stored(name, option.values, value)
         if not is_same:
             yield f"{name} is {present!r}, not {value!r}"
+
+
+def _declared_labels(labels: Mapping[str, str]) -> dict[str, str]:
+    return {name: text for name, text in labels.items() if not is_redrive_record(name)}
 
 
 def _stored(name: str, allowed: Values, value: Any) -> object:

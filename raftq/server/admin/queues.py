@@ -8,9 +8,10 @@ from functools import partial
 from typing import Any, cast
 
 from msgspec import UNSET, UnsetType, ValidationError, convert
+from msgspec.structs import replace
 
 from raftq import levels
-from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueNotEmpty
+from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueExists, QueueNotEmpty
 from raftq.ids import QueueId
 from raftq.limits import MAX_ADOPTED_MESSAGES, MAX_RECONFIGURED_MESSAGES, SECOND
 from raftq.metadata import (
@@ -29,6 +30,7 @@ from raftq.queue.config import BY_KEY, QueueConfig
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.admin import colocation
 from raftq.server.admin.create_pacing import CreatePacer
+from raftq.server.admin.declared_config import with_records_of
 from raftq.server.admin.paging import PAGE_BYTES, SLICE_QUEUES
 from raftq.server.admin.queue_names import list_names
 from raftq.server.admin.tenants import creator_of
@@ -81,9 +83,6 @@ class QueueOperations:
         if metadata.queue_by_name(name) is None:
             await self._wait_for_turn(call)
             colocation.check_neighbor(metadata, request.principal, config)
-        if (present := metadata.queue_by_name(name)) is not None and present.state != "deleting":
-            # A program that declares its queue at each start must not fail once that has a filter.
-            config = filter_label.with_names_of(config, present.config)
         creator = creator_of(request, metadata)
         if (named := fields.get("creator")) is not None:
             if creator and not request.principal.may("admin"):
@@ -102,7 +101,7 @@ class QueueOperations:
             avoid=await self._to_avoid(call, config),
             forwarding_user=_forwarding_user(call, fields["config"]),
         )
-        return {"queue": await _once_active(call, name, await call.change(command, QueueReply))}
+        return {"queue": await _once_active(call, name, await _declare(call, command))}
 
     async def _wait_for_turn(self, call: ServerCall) -> None:
         """Raises: Busy if the caller's account has changed meanwhile, so that it is checked again."""
@@ -249,6 +248,20 @@ async def _check_withholding(call: ServerCall, log: Queue) -> None:
             f"log {log.name!r} needs a cursor to become a queue, but all are taken; "
             "drop an unused one, and try again"
         )
+
+
+async def _declare(call: ServerCall, command: CreateQueue) -> QueueReply:
+    """Create the queue, or compare it with the present one, whose records a move task may be changing."""
+    while True:
+        present = call.metadata.queue_by_name(command.name)
+        config = command.config
+        if present is not None and present.state != "deleting":
+            config = with_records_of(config, present.config)
+        try:
+            return await call.change(replace(command, config=config), QueueReply)
+        except QueueExists:
+            if call.metadata.queue_by_name(command.name) == present:
+                raise
 
 
 async def _once_active(call: ServerCall, name: str, reply: QueueReply) -> ops.QueueDefinition:

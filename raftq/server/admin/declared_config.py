@@ -1,0 +1,23 @@
+"""Keeps the labels that raftq writes by itself from making a program's `create_queue` fail."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from raftq.queue.config import QueueConfig
+from raftq.queue_options import LABEL_PREFIX, is_redrive_record
+from raftq.server.subscriptions import filter_label
+
+
+def with_records_of(declared: dict[str, Any], present: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a declared configuration with the present records of filters and redrives.
+
+    Raises: InvalidArgument.
+    """
+    config = {key: value for key, value in declared.items() if not _is_record(key)}
+    config |= {key: value for key, value in present.items() if _is_record(key)}
+    in_stored_order = QueueConfig.from_map(config).to_map()
+    return filter_label.with_names_of(in_stored_order, present)
+
+
+def _is_record(key: str) -> bool:
+    return is_redrive_record(key.removeprefix(LABEL_PREFIX))
