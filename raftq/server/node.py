@@ -85,6 +85,7 @@ from raftq.server.controller.reconcile import Reconciler
 from raftq.server.controller.restart import GroupRestarts
 from raftq.server.controller.survey import ReplicaSurvey
 from raftq.server.dead_letters.forwarder import DeadLetterForwarder
+from raftq.server.dead_letters.passing import PassLettersOperation
 from raftq.server.erasure import Erasure
 from raftq.server.events import Events
 from raftq.server.handlers.awaited import AwaitedMessages
@@ -256,7 +257,9 @@ class Node:
         add(group_operations.GroupProposals())
         add(SubscriptionCoordinator(upkeep.renew))
         add(GuestOperations(relay, upkeep))
-        add(LeaseOperations(context, stats, relay, upkeep))
+        leases = add(LeaseOperations(context, stats, relay, upkeep))
+        receives = self.receive_handler.dispatcher
+        add(PassLettersOperation(stats, receives.is_delivering, leases.is_leasing))
         self.access = AccessControl(context, router, self.dispatcher, calls)
         rights = add(ForwardingAccess(self.access.services))
         self.dead_letter_forwarder = DeadLetterForwarder(

@@ -20,7 +20,7 @@ VERDICTS = {
     (
         "receive",
         "own",
-    ): "subscribe lease settle_leases dead_letters why largest_keys message_states",
+    ): "subscribe lease settle_leases pass_letters dead_letters why largest_keys message_states",
     ("manage", "own"): "unsubscribe purge_leases purge_queue purge_dead redrive",
     ("receive", "any"): "dead_letter_sources release_imported",
     ("manage", "any"): "holds_batch",

@@ -103,6 +103,9 @@ async def use_queues(client):
     await client.purge_leases("q")
     assert await client.dead_letters("q")
     call, at = client._call, {"name": "q", "partition": 0}
+    target = message.source.target
+    named = {"group": target.group, "queue": target.queue_id, "subscription": "default"}
+    await call(ops.PASS_LETTERS(partition=0, **named))
     await call(ops.SET_HOLD(name="q", hold="h", target="t", offsets=[[0, 0]]))
     await call(ops.COMMIT_CURSOR(**at, cursor="c", offset=1))
     await call(ops.SUBSCRIBE_PARTITION(**at, subscription="other", expires_after=0))

@@ -8,6 +8,8 @@ Rules:
    target, which has its own subscriptions.
 3. If the cluster cannot list the subscriptions, the last list counts. Without one the letter is
    delivered, because a repeat is better than a loss.
+4. After several small deliveries in a row with only foreign letters, the leader is asked to pass over the
+   next ones in bulk. Only it can tell how many there are. If it cannot, the receiver continues by itself.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -16,7 +18,7 @@ from typing import Final
 
 from raftq.batch import HEADERS, Batch, Singles, blobs_start
 from raftq.batch.returned import MARKER, addressee_of
-from raftq.client.message import AnyMessage, SinglesSource
+from raftq.client.message import AnyMessage, BaseMessage, SinglesSource
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo, SubscriptionList
 from raftq.client.transport.routing import Router
@@ -28,6 +30,43 @@ _LIST_US: Final = 1 * SECOND_US
 _FAILED_LIST_US: Final = 10 * SECOND_US
 """After a failure nobody asks for this long, or every delivery would wait for an unavailable group."""
 _LISTS_MAX: Final = 256
+_DELIVERIES_BEFORE_BULK: Final = 3
+_DELIVERIES_BEFORE_BULK_MAX: Final = 48
+_BULK_MESSAGES: Final = 200
+"""A receiver whose deliveries are this large needs no help."""
+
+
+class BulkPassing:
+    """Applies rule 4 for one receiver."""
+
+    def __init__(self, router: Router) -> None:
+        self._router = router
+        self._in_a_row = 0
+        self._due_at = _DELIVERIES_BEFORE_BULK
+
+    def note_own_message(self) -> None:
+        self._in_a_row = 0
+
+    async def continue_after(self, letters: Sequence[BaseMessage], seconds: float) -> None:
+        """Count a delivery of only foreign letters, and ask its leader if that is due."""
+        self._in_a_row += 1
+        if self._in_a_row < self._due_at or len(letters) >= _BULK_MESSAGES:
+            return
+        target = letters[-1].source.target
+        request = ops.PASS_LETTERS(
+            group=target.group,
+            queue=target.queue_id,
+            subscription=target.subscription,
+            partition=letters[-1].partition,
+        )
+        passed = 0
+        with suppress(RaftqError):
+            passed = (await self._router.call(request, seconds, group=target.group))["passed"]
+        if passed:
+            self._due_at = _DELIVERIES_BEFORE_BULK
+        else:  # The leader pays for each preview, so useless requests become rarer.
+            self._in_a_row = 0
+            self._due_at = min(2 * self._due_at, _DELIVERIES_BEFORE_BULK_MAX)
 
 
 def take_markers(delivered: Sequence[AnyMessage]) -> dict[AnyMessage, str]:

@@ -32,7 +32,7 @@ from typing import Any, Final, Generic
 
 from raftq.client.consuming.expected_filter import ExpectedFilter
 from raftq.client.consuming.flow import Demand, Flow, Home
-from raftq.client.consuming.foreign import existing_subscriptions, take_markers
+from raftq.client.consuming.foreign import BulkPassing, existing_subscriptions, take_markers
 from raftq.client.consuming.group_turns import GroupTurns
 from raftq.client.consuming.pace import is_fair
 from raftq.client.consuming.settle import requeue, runs_of
@@ -123,6 +123,7 @@ class Receiver(Generic[AnyMessage]):
         self._tries = 0
         """How many watches in a row ended with an error."""
         self._passed_over = 0
+        self._bulk_passing = BulkPassing(router)
 
     async def receive(
         self,
@@ -558,6 +559,8 @@ class Receiver(Generic[AnyMessage]):
         if self.expected_filter and (refusal := self.expected_filter.refusal(found)):
             requeue(self._sessions, runs_of(found))
             raise refusal
+        if found:
+            self._bulk_passing.note_own_message()
         if found and self._is_fair:
             self.turns.served(group)
         return found
@@ -581,6 +584,8 @@ class Receiver(Generic[AnyMessage]):
             if foreign:
                 wanted = [each for each in delivered if addressees.get(each) not in existing]
                 await self._pass_over(foreign, wait=min(seconds, deadline.left()))
+            if not wanted and not deadline.holds_messages:
+                await self._bulk_passing.continue_after(foreign, min(seconds, deadline.left()))
         except asyncio.CancelledError:
             requeue(self._sessions, runs_of(wanted))
             raise

@@ -19,6 +19,7 @@ _OF_ONE_SUBSCRIPTION: Final = frozenset(
         ops.LEASE.name,
         ops.SETTLE_LEASES.name,
         ops.PURGE_LEASES.name,
+        ops.PASS_LETTERS.name,
         ops.PURGE_QUEUE.name,
         ops.DEAD_LETTERS.name,
         ops.REDRIVE.name,

@@ -1,12 +1,13 @@
 """Operations on leases. Clients wait for messages with an ordinary notify-only RECEIVE."""
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from hashlib import blake2b
 from typing import TypeVar
 
 from raftq.endings import ACKED_LATE
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
-from raftq.ids import Micros, Offset, Partition, QueueId
+from raftq.ids import GroupId, Micros, Offset, Partition, QueueId
 from raftq.limits import MAX_RECEIVE_BYTES
 from raftq.queue.commands import By, encode_nack, encode_open_session, encode_release
 from raftq.queue.commands.leases import (
@@ -61,6 +62,11 @@ class LeaseOperations:
         self._context = context
         self._recent = OpenBatches()
         self._stats = stats
+        self._proposed: Counter[tuple[GroupId, QueueId, str]] = Counter()
+
+    def is_leasing(self, group: GroupId, queue: QueueId, name: str) -> bool:
+        """Whether a LEASE of this subscription has been proposed and not yet applied."""
+        return (group, queue, name) in self._proposed
 
     @serves(ops.LEASE, remote_need=_remote_need)
     async def _lease(self, call: ServerCall, fields: ops.Lease) -> ops.Leased:
@@ -113,10 +119,20 @@ class LeaseOperations:
         if machine.has_nothing_to_lease(command):
             return self._leased(call, command, Leased(()))
         command = command._replace(max_messages=await _reserve(call, fields))
-        reply = await call.propose(encode_take(command), Leased)
+        reply = await self._propose(call, command)
         if (share := leases.share_of(fields["request_id"])) is not None:
             self._stats.lease_activity.note_shares(command.queue, reply.leases[share::share])
         return self._leased(call, command, reply)
+
+    async def _propose(self, call: ServerCall, command: TakeLeases) -> Leased:
+        key = (call.group.group, command.queue, command.subscription)
+        self._proposed[key] += 1
+        try:
+            return await call.propose(encode_take(command), Leased)
+        finally:
+            self._proposed[key] -= 1
+            if not self._proposed[key]:
+                del self._proposed[key]
 
     def _leased(self, call: ServerCall, command: TakeLeases, reply: Leased) -> ops.Leased:
         group = call.group

@@ -141,3 +141,15 @@ numbers are ignored, and each lease that has not ended ends without counting a f
 PurgedLeases = TypedDict("PurgedLeases", {"purged": int, "found": int})
 PURGE_LEASES = Operation("purge_leases", OfLeases, PurgedLeases, "manage", "group leader")
 """Discards leased messages. Repeat it while `found` is 1,000."""
+
+
+class PassLetters(GroupRequest):
+    queue: QueueNumber
+    subscription: SubscriptionName
+    partition: int
+
+
+PassedLetters = TypedDict("PassedLetters", {"passed": int})
+PASS_LETTERS = Operation("pass_letters", PassLetters, PassedLetters, "receive", "group leader")
+"""For about a second at most, acknowledges the next messages of the subscription as long as they are
+[letters that have returned](reference/queues.md#returned-dead-letters) to another one. It may leave some."""
