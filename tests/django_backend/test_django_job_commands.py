@@ -2,6 +2,7 @@
 
 import json
 import os
+from datetime import UTC, datetime, timedelta
 
 import django_in_process as here
 import pytest
@@ -51,6 +52,18 @@ def test_a_task_is_shown_retried_and_cancelled(
         assert job("retry", bad.id)["retried"] == 1
         assert job("list", f"{prefix}default", "--state", "ready")["call_id"] == bad.id
         assert job("cancel", bad.id)["cancelled"] == 1
+
+
+def test_a_deferred_task_runs_now(configured, cluster, client, prefix, monkeypatch):
+    monkeypatch.setattr(declared, "_validated", dict(declared._validated))
+    divide = base.task(divide_function)
+    with configured(results=True), working():
+        result = divide.using(run_after=datetime.now(UTC) + timedelta(days=1)).enqueue(5)
+        ran = CliRunner().invoke(app, ["job", "run", result.id, "--url", cluster.url])
+        assert "made 1 job" in ran.output
+        until(lambda: client.describe_queue(f"{prefix}default").depth == 0)
+        result.refresh()
+        assert result.return_value == 2
 
 
 def test_a_result_follows_a_retry_from_a_dead_letter_queue(

@@ -23,6 +23,7 @@ from support.standby_world import Site, sync
 from raftq import AsyncClient, batch
 from raftq.backup.create import create
 from raftq.backup.restore import restore
+from raftq.client.administration.waking import Waker
 from raftq.client.held import HeldMessages
 from raftq.errors import TransactionAborted
 from raftq.limits import FEATURE_LEVEL
@@ -95,6 +96,7 @@ async def use_queues(client):
     for name in ("q", "keyed"):
         await client.send_many(name, [b"x"] * 6, keys=[b"k"] * 6)
     await client.cancel("q", await client.send("q", b"later", delay=60))
+    await Waker(client, "q", dry_run=True).wake([(0, 0)])
     await client.receive("keyed")
     [message] = await client.receive("q", max_messages=1, wait=1)
     await message.nack(reason="bad", reject=True)
