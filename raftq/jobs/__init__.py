@@ -16,6 +16,9 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
     unique       lets a waiting job absorb later calls
     testing      records and runs them without one
     handler      runs them in a worker
+    worker_plan  what a worker consumes and sends
+    deployment   describes a worker to a check
+    checking     tells before a deploy whether the code fits the cluster
     draining     stands in for a worker in the testing mode
     core         what the Django backend uses too
     values       writes typed values as JSON, and reads them by annotations
@@ -24,7 +27,9 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
 from raftq.errors import InvalidCall, JobFailed, JobNotFound, Timeout
 from raftq.jobs.app import Jobs
 from raftq.jobs.batch import Batch
+from raftq.jobs.checking.report import CheckReport
 from raftq.jobs.context import Context, Retry, current
+from raftq.jobs.core.findings import Finding
 from raftq.jobs.failure import Failure
 from raftq.jobs.job import Job
 from raftq.jobs.task import AsyncTask, Task
@@ -33,8 +38,10 @@ from raftq.jobs.testing import Recorded, RecordedCall
 __all__ = [
     "AsyncTask",
     "Batch",
+    "CheckReport",
     "Context",
     "Failure",
+    "Finding",
     "InvalidCall",
     "Job",
     "JobFailed",

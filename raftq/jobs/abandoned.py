@@ -1,4 +1,4 @@
-"""Warns of an application's queues that still hold jobs, although no task names them any more."""
+"""Finds an application's queues that still hold jobs, although no task names them any more."""
 
 import asyncio
 from collections.abc import Iterable
@@ -9,12 +9,13 @@ from raftq.calls.reading import call_in
 from raftq.client.client import BaseClient
 from raftq.client.results import QueueDescription, QueueSummary
 from raftq.client.stored import read_stored
-from raftq.errors import RaftqError
+from raftq.errors import AccessDenied, QueueNotFound, RaftqError
+from raftq.jobs.core.findings import warn_of
+from raftq.jobs.core.queue_rules import abandoned_queue
 from raftq.jobs.core.queues import application_of
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.definitions import Registry
 from raftq.task_groups import at_most
-from raftq.worker.logs import log
 
 _SEARCH_SECONDS: Final = 5.0
 """An outage of queues that the worker does not consume must not hold up its start for long."""
@@ -26,14 +27,33 @@ async def warn_of_abandoned_queues(
     client: BaseClient[Any], settings: Settings, tasks: Registry, consumed: Iterable[str]
 ) -> None:
     """It passes over queues that the user may not read, and raises no `RaftqError`."""
-    in_use = tasks.named_queues().union(consumed, [RESULTS_LOG])
+
+    async def warn(queue: QueueSummary) -> None:
+        with suppress(RaftqError):
+            if found := await _if_abandoned(client, tasks, queue):
+                warn_of([abandoned_queue(found, settings)])
+
     with suppress(RaftqError, TimeoutError):
         async with asyncio.timeout(_SEARCH_SECONDS):
-            queues = _candidates(await client.list_queues(), settings.queue_prefix)
-            unused = (each for each in queues if settings.queue_name(each.name) not in in_use)
-            await at_most(
-                _QUEUES_AT_ONCE, (_check(client, settings, tasks, each) for each in unused)
-            )
+            unused = await _unused(client, settings, tasks, consumed)
+            await at_most(_QUEUES_AT_ONCE, map(warn, unused))
+
+
+async def find_abandoned_queues(
+    client: BaseClient[Any], settings: Settings, tasks: Registry, consumed: Iterable[str]
+) -> list[QueueDescription]:
+    """Return those that the user may see, without a limit of time. Raises: RaftqError."""
+    unused = await _unused(client, settings, tasks, consumed)
+    found = [await _if_abandoned(client, tasks, queue) for queue in unused]
+    return [queue for queue in found if queue is not None]
+
+
+async def _unused(
+    client: BaseClient[Any], settings: Settings, tasks: Registry, consumed: Iterable[str]
+) -> list[QueueSummary]:
+    in_use = tasks.named_queues().union(consumed, [RESULTS_LOG])
+    queues = _candidates(await client.list_queues(), settings.queue_prefix)
+    return [each for each in queues if settings.queue_name(each.name) not in in_use]
 
 
 def _candidates(queues: list[QueueSummary], prefix: str) -> list[QueueSummary]:
@@ -50,21 +70,16 @@ def _candidates(queues: list[QueueSummary], prefix: str) -> list[QueueSummary]:
     return labeled + [queue for queue in unlabeled if queue.config.get("dedup_window_us")]
 
 
-async def _check(
-    client: BaseClient[Any], settings: Settings, tasks: Registry, queue: QueueSummary
-) -> None:
-    with suppress(RaftqError):
+async def _if_abandoned(
+    client: BaseClient[Any], tasks: Registry, queue: QueueSummary
+) -> QueueDescription | None:
+    with suppress(AccessDenied, QueueNotFound):
         described = await client.describe_queue(queue.name)
         if not described.depth:
-            return
+            return None
         if application_of(queue) is not None or await _has_own_call(client, tasks, described):
-            log.warning(
-                "no task names the queue %r, which still holds jobs (%d); unless it is another "
-                "service's, run a worker that has their tasks with `--queue %s` until it is empty",
-                queue.name,
-                described.depth,
-                settings.queue_name(queue.name),
-            )
+            return described
+    return None
 
 
 async def _has_own_call(client: BaseClient[Any], tasks: Registry, queue: QueueDescription) -> bool:

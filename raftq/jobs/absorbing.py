@@ -110,11 +110,13 @@ def may_be_overtaking(tasks: Registry, outgoing: Outgoing, queue: QueueRules) ->
 @lru_cache(256)
 def advise_own_queue(_tasks: Registry, name: str, other_name: str) -> None:
     """Warn once for each application."""
-    log.warning(
-        "%s is unique, but its calls with a key each make a job, so that none runs before an "
-        "earlier job of %s with that key. If they need no common order, give it a queue of its own",
-        name,
-        other_name,
+    log.warning("%s", own_queue_advice(name, other_name))
+
+
+def own_queue_advice(name: str, other_name: str) -> str:
+    return (
+        f"{name} is unique, but its calls with a key each make a job, so that none runs before an "
+        f"earlier job of {other_name} with that key. If they need no common order, give it a queue of its own"
     )
 
 

@@ -4,7 +4,7 @@ import asyncio
 import os
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import tzinfo
 from importlib import import_module
 from typing import Any, Final, NamedTuple, ParamSpec, Protocol, TypeVar, Unpack, overload
@@ -16,7 +16,11 @@ from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.url import VARIABLE as URL_VARIABLE
 from raftq.errors import InvalidArgument, InvalidQueueName
 from raftq.jobs.batch import Batch
+from raftq.jobs.checking.assess import assess
+from raftq.jobs.checking.gather import gather
+from raftq.jobs.checking.report import CheckReport
 from raftq.jobs.cluster import ClusterBackend
+from raftq.jobs.core.client_thread import ClientThread
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.core.task_options import TaskOptions
 from raftq.jobs.core.time_limits import require_main_thread
@@ -29,13 +33,15 @@ from raftq.jobs.definitions import (
     remote_function,
     task_name,
 )
+from raftq.jobs.deployment import JobsDeployment
 from raftq.jobs.dev_cluster import dev_cluster_url
-from raftq.jobs.handler import JobHandler, Reduction, WorkerPlan
+from raftq.jobs.handler import JobHandler
 from raftq.jobs.job import Backend, Job
 from raftq.jobs.on_failure import check_signatures
 from raftq.jobs.task import AsyncTask, Task, read_on_failure
 from raftq.jobs.testing import Recorded, RecordingBackend
-from raftq.parsing import Duration
+from raftq.jobs.worker_plan import Reduction, WorkerPlan
+from raftq.parsing import Duration, parse_duration
 from raftq.worker import Worker
 from raftq.worker.hooks import Hook, Hooks, Middleware
 from raftq.worker.loading import is_async
@@ -354,6 +360,64 @@ class Jobs:
         Raises:
             InvalidArgument: An option is not valid.
         """
+        plan = self._plan(queues, worker_options)
+        connection = {
+            name: worker_options.pop(name) for name in _CONNECTION & worker_options.keys()
+        }
+        settings = self._settings_with(connection)
+        more_schedules = worker_options.pop("schedules", ())
+        return Worker(
+            JobHandler(settings, self._tasks, plan, hooks=self._hooks),
+            [settings.queue(name) for name in plan.queue_names],
+            url=settings.url,
+            schedules=[*(each.schedule for each in plan.schedules), *more_schedules],
+            **settings.client,
+            **worker_options,
+        )
+
+    def check(
+        self,
+        queues: str | Sequence[str] | None = None,
+        *,
+        progress: Callable[[int, int], None] | None = None,
+        **worker_options: Any,
+    ) -> CheckReport:
+        """Tell whether such a worker would fit the cluster and its waiting jobs. It changes nothing.
+
+        Args:
+            queues: As for `worker`.
+            progress: Called on another thread with the number of jobs read so far, and their total.
+            **worker_options: As for `worker`.
+
+        Raises:
+            InvalidArgument: An option is not valid.
+            RaftqError: The cluster is unavailable, or refuses the login.
+        """
+        self.worker(queues, **worker_options)  # It checks the options, and does not connect.
+        plan = self._plan(queues, worker_options)
+        connection = {name: worker_options[name] for name in _CONNECTION & worker_options.keys()}
+        settings = self._settings_with(connection)
+        time_limit = worker_options.get("max_handling_time") or 0
+        work = plan.workload(
+            self._tasks,
+            has_processes=worker_options.get("processes") is not None,
+            max_handling_time=parse_duration(time_limit, "max_handling_time"),
+        )
+        deployment = JobsDeployment(
+            settings=settings,
+            work=work,
+            other_schedules=worker_options.get("schedules", ()),
+            tasks=self._tasks,
+            plan=plan,
+            is_whole=queues is None,
+        )
+        with closing(ClientThread(settings.url, settings.client)) as thread:
+            facts = thread.run(gather(thread.client, deployment, progress or (lambda *_: None)))
+        return assess(deployment, facts)
+
+    def _plan(
+        self, queues: str | Sequence[str] | None, worker_options: Mapping[str, Any]
+    ) -> WorkerPlan:
         _check_worker_options(worker_options)
         names = self._queue_names(queues)
         if worker_options.get("concurrency", 1) != 1:
@@ -363,19 +427,7 @@ class Jobs:
         plan = WorkerPlan(names, schedules, self._reduction() if has_processes else None)
         if queues is None:
             plan = plan._replace(omitted_queues=self._omitted_queues(names))
-        connection = {
-            name: worker_options.pop(name) for name in _CONNECTION & worker_options.keys()
-        }
-        settings = self._settings_with(connection)
-        more_schedules = worker_options.pop("schedules", ())
-        return Worker(
-            JobHandler(settings, self._tasks, plan, hooks=self._hooks),
-            [settings.queue(name) for name in names],
-            url=settings.url,
-            schedules=[*(each.schedule for each in schedules), *more_schedules],
-            **settings.client,
-            **worker_options,
-        )
+        return plan
 
     def _queue_names(self, given: str | Sequence[str] | None) -> list[str]:
         declared = sorted(self._tasks.own_queues())

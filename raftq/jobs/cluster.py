@@ -32,7 +32,7 @@ from raftq.errors import (
 )
 from raftq.jobs.bulk import BulkSend
 from raftq.jobs.core.client_thread import ClientThread
-from raftq.jobs.core.queues import NOT_ORDERED_BY_KEY, Outgoing, TaskQueues, uses_keys
+from raftq.jobs.core.queues import NOT_ORDERED_BY_KEY, Outgoing, TaskQueues, refuses_keys, uses_keys
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Registry
@@ -292,7 +292,8 @@ class ClusterJobs:
         except MessageTooLarge:
             self._queues.forget(queue_name)  # An operator may raise the limit.
             raise
-        if outgoing.key is not None and not uses_keys(queue):
+        is_refused = outgoing.has_declared_key and refuses_keys(queue, self._settings)
+        if outgoing.key is not None and not uses_keys(queue) and not is_refused:
             _warn_of_unused_keys(self._settings.log, queue.name)
 
     def _track_sent(self, sent: Sent) -> ClusterJob:

@@ -21,10 +21,10 @@ from raftq.jobs.core.attempts import EXPIRES
 from raftq.jobs.core.binding import argument_hints, result_hint
 from raftq.jobs.core.queues import APPLICATION_LABEL, Outgoing
 from raftq.jobs.core.settings import RESULTS_LOG, Settings, has_own_order
-from raftq.jobs.core.startup import TaskSchedule
 from raftq.jobs.core.task_options import Declaration
 from raftq.jobs.core.template_fields import determines
 from raftq.jobs.core.typed_calls import read_arguments, write_arguments
+from raftq.jobs.core.workload import TaskSchedule
 from raftq.jobs.values.hints import Hint
 from raftq.jobs.values.kinds import TYPED, kind_of
 from raftq.jobs.values.shapes import shape_digest
@@ -215,6 +215,19 @@ class Registry:
         names = {task.name for task in self._using(queue_name) if task.options.key}
         names.update(task for queue, task in list(self._given_keys) if queue == queue_name)
         return sorted(names - {name})
+
+    def keyed(self) -> dict[str, list[str]]:
+        """Return, by a queue's name, the tasks that send declared keys to it, also remote ones."""
+        names = self.named_queues().union(queue for queue, _ in list(self._senders))
+        return {
+            name: sorted({task.name for task in self._using(name) if task.options.key})
+            for name in names
+        }
+
+    def is_remote(self, queue_name: str, name: str) -> bool:
+        """Whether the application says that another service runs this task from this queue."""
+        task = self._senders.get((queue_name, name))
+        return task is not None and task.is_remote
 
     def has_one_value_per_key(self, queue_name: str, name: str) -> bool:
         """Whether the task's calls with one key are sure to have one `unique` value."""

@@ -5,11 +5,11 @@ one event loop.
 """
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raftq.calls.format import Call, MalformedTask, UnknownTask, decode
 from raftq.calls.ids import JobId
@@ -17,7 +17,6 @@ from raftq.client.api import QueueClient
 from raftq.client.blocking.message import BlockingMessage, Settlement, watching_settlement
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
-from raftq.client.results import QueueSummary
 from raftq.errors import InvalidCall
 from raftq.jobs.abandoned import warn_of_abandoned_queues
 from raftq.jobs.absorbing import advise_own_queue
@@ -30,11 +29,12 @@ from raftq.jobs.core.attempts import (
     refuse_generator,
     wait_for_newer_worker,
 )
+from raftq.jobs.core.findings import warn_of
 from raftq.jobs.core.note_writers import NoteWriters
-from raftq.jobs.core.queues import TaskQueues, is_ordered_by_key
+from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
-from raftq.jobs.core.startup import TaskSchedule, Workload, prepare_queues, prepare_results
+from raftq.jobs.core.startup import prepare_queues, prepare_results
 from raftq.jobs.core.task_options import TaskOptions, sent_options
 from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_thread
 from raftq.jobs.core.typed_calls import InvalidValue
@@ -43,6 +43,7 @@ from raftq.jobs.failure import Failure, failure_in
 from raftq.jobs.on_failure import FailureSender, failure_call
 from raftq.jobs.outcomes import Outcome, trace_of, without_shape
 from raftq.jobs.values.hints import ANY
+from raftq.jobs.worker_plan import Reduction, WorkerPlan, shared_keys
 from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import (
     JobEnding,
@@ -56,19 +57,6 @@ from raftq.worker.logs import log
 
 _RETRY_SECONDS_MIN: Final = 0.001
 """To a queue, a delay of 0 means its own backoff."""
-
-Reduction = tuple[Callable[..., "JobHandler"], tuple[Any, ...]]
-"""How another process gets the same handler, as `__reduce__` returns it."""
-
-
-class WorkerPlan(NamedTuple):
-    """What a worker consumes and sends. A handler process needs none."""
-
-    queue_names: Sequence[str] = ()
-    schedules: Sequence[TaskSchedule] = ()
-    reduction: Reduction | None = None
-    omitted_queues: Sequence[str] = ()
-    """`using` can send to these, but a worker does not consume them by default."""
 
 
 @dataclass(slots=True)
@@ -107,19 +95,16 @@ class JobHandler(SupervisedHandler):
     async def open(self, client: QueueClient[Any], facts: WorkerFacts) -> None:
         assert isinstance(client, BaseClient), "`Jobs.worker` refuses a federation"
         settings = self._settings
-        work = Workload(self._plan.queue_names, list(self._tasks), self._plan.schedules)
+        work = self._plan.workload(
+            self._tasks,
+            has_processes=facts.has_processes,
+            max_handling_time=facts.max_handling_time,
+        )
         own_tasks = work.tasks_on(*work.queue_names)
         if not facts.has_main_thread:
             require_main_thread(own_tasks)
         queues = TaskQueues(client, settings, partial(self._tasks.new_queue, settings))
-        await prepare_queues(
-            queues,
-            work,
-            keyed={task.queue_name for task in self._tasks if task.options.key},
-            may_get_own_key=lambda _: True,
-            max_handling_time=facts.max_handling_time,
-            can_stop=lambda task: facts.has_processes or task.is_async,
-        )
+        await prepare_queues(queues, work)
         sender = ClusterJobs(client, settings, self._tasks)
         self._on_failure = FailureSender(client, queues, sender.store)
         for name in work.queue_names:
@@ -133,7 +118,9 @@ class JobHandler(SupervisedHandler):
         if with_results:
             await prepare_results(self._results, settings, with_results)
         for name in work.queue_names:
-            self._warn_of_shared_keys(name, queues.known(name))
+            for unique, other in shared_keys(self._tasks, name, queues.known(name)):
+                advise_own_queue(self._tasks, unique, other)
+        warn_of(self._plan.findings(settings, self._tasks))
         await warn_of_abandoned_queues(client, settings, self._tasks, work.queue_names)
         self._log_queues()
         self._notes = NoteWriters(client, settings, work.queue_names, work.schedules)
@@ -142,32 +129,11 @@ class JobHandler(SupervisedHandler):
         if self._notes is not None:
             await self._notes.close(seconds)
 
-    def _warn_of_shared_keys(self, queue_name: str, queue: QueueSummary | None) -> None:
-        if queue is None or not is_ordered_by_key(queue):
-            return
-        for task in self._tasks.on(queue_name):
-            if task.unique is not None and task.options.key:
-                others = self._tasks.others_with_keys(queue_name, task.name)
-                if others:
-                    advise_own_queue(self._tasks, task.name, others[0])
-
     def _log_queues(self) -> None:
-        for name in self._plan.omitted_queues:
-            log.warning(
-                "this worker leaves out %r, which only Jobs(queues=...) names; its jobs need a "
-                "worker with `--queue %s`",
-                name,
-                name,
-            )
         for name in self._plan.queue_names:
             if names := sorted(task.name for task in self._tasks.on(name)):
                 log.info(
                     "the queue %r has the tasks %s", self._settings.queue(name), ", ".join(names)
-                )
-            elif name not in self._settings.queues:  # `using` may send to such a queue.
-                log.warning(
-                    "no task is declared for the queue %r; check its name, and import the tasks' modules",
-                    name,
                 )
 
     def job_options(self, message: BaseMessage) -> JobOptions:

@@ -163,8 +163,8 @@ class FailureSender:
         other = task.on_failure.task
         source = await self._queues.summary(queue_name)
         target = await self._queues.summary(task.on_failure.queue_name)
-        if problem := _exposure(source, target) or _lack_of_room(source, target):
-            raise InvalidArgument(f"{task.name} cannot have {other.name} as on_failure: {problem}")
+        if problem := on_failure_problem(task.name, task.on_failure, source, target):
+            raise InvalidArgument(problem)
         if other.options.key:
             self._queues.require_keys(target, other.name)
         await check_may_send(self._client, target.name)
@@ -220,6 +220,14 @@ def log_on_failure(outgoing: Outgoing, job_id: str, *, is_dropped: bool) -> None
         )
     else:
         log.info("enqueued %s as the on_failure of the job %s", outgoing.call.task, job_id)
+
+
+def on_failure_problem(
+    task_name: str, on_failure: OnFailure, source: QueueSummary, target: QueueSummary
+) -> str | None:
+    """Why a job in `source` could not have its `on_failure` in `target`, and what to do."""
+    problem = _exposure(source, target) or _lack_of_room(source, target)
+    return problem and f"{task_name} cannot have {on_failure.task.name} as on_failure: {problem}"
 
 
 def _exposure(source: QueueSummary, target: QueueSummary) -> str | None:

@@ -21,6 +21,12 @@ Recurring messages:
     schedule     the public class: when a message is due, and what it contains
     ticks        which tick to send next
     recurring    on the client's thread: checks the queue and the clock, and sends
+    tick_filter  warns if the worker's own filter drops them
+
+With `--reload`:
+
+    reloading    restarts the worker in a child process
+    source_files notices changes of the application's files
 
 With `processes`, the worker keeps the connections and the messages, and only handlers run elsewhere:
 

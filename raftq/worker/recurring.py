@@ -24,12 +24,14 @@ from raftq.errors import AccessDenied, InvalidArgument, QueueFull, RaftqError
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.queues import FederatedQueue
+from raftq.filters import FilterValue
 from raftq.limits import DEFAULT_MESSAGE_BYTES
-from raftq.security.permissions import UNRESTRICTED
+from raftq.security.permissions import UNRESTRICTED, User
 from raftq.task_groups import together
 from raftq.wire import operations as ops
 from raftq.worker.logs import escape, log
 from raftq.worker.schedule import Schedule
+from raftq.worker.tick_filter import TickFilterWarning
 from raftq.worker.ticks import Ticks
 
 _SEND_SECONDS: Final = 30.0
@@ -67,14 +69,19 @@ class _FederatedClient(AsyncFederatedClient):
         await self._on_available((await self.get_queue(schedule.queue)).clusters, check)
 
 
-async def check_may_send(client: BaseClient[Any], queue: str) -> None:
-    """Raises: AccessDenied if the user may not send, or the queue's encryption key is missing."""
+async def user_of(client: BaseClient[Any]) -> User:
+    """Return the client's user with their grants. Raises: RaftqError."""
     try:
-        user = await client.whoami()
+        return await client.whoami()
     except RaftqError as error:
         if not lacks_operation(error):
             raise
-        user = UNRESTRICTED  # Such a node has no users.
+        return UNRESTRICTED  # Such a node has no users.
+
+
+async def check_may_send(client: BaseClient[Any], queue: str) -> None:
+    """Raises: AccessDenied if the user may not send, or the queue's encryption key is missing."""
+    user = await user_of(client)
     if not user.may("send", queue):
         raise AccessDenied(
             f"user {user.name!r} may not send to queue {queue!r}; an administrator can run "
@@ -92,6 +99,7 @@ class ScheduleSender:
         url: str | None,
         options: ClientOptions,
         cluster_options: ClusterOptions | None,
+        filter_warning: TickFilterWarning | None = None,
     ) -> None:
         # A message that goes to the client's `dead_letter_queue` loses its dedup id.
         own: dict[str, Any] = {**options, "timeout": _SEND_SECONDS, "dead_letter_queue": None}
@@ -101,7 +109,9 @@ class ScheduleSender:
             else _FederatedClient(url, cluster_options=cluster_options, **own)
         )
         outside = options.get("outside") or real_outside()
-        self._senders = [_TickSender(each, self._client, outside) for each in schedules]
+        self._senders = [
+            _TickSender(each, self._client, outside, filter_warning) for each in schedules
+        ]
 
     async def open(self) -> None:
         """Wait for the cluster. Raises: RaftqError if a queue cannot take its schedule."""
@@ -125,8 +135,13 @@ class _TickSender:
     """Follows one schedule."""
 
     def __init__(
-        self, schedule: Schedule, client: _Client | _FederatedClient, outside: Outside
+        self,
+        schedule: Schedule,
+        client: _Client | _FederatedClient,
+        outside: Outside,
+        filter_warning: TickFilterWarning | None,
     ) -> None:
+        self._filter_warning = filter_warning
         self._schedule = schedule
         self._client = client
         self._outside = outside
@@ -159,7 +174,10 @@ class _TickSender:
         while True:
             try:
                 window_us = await self._check_queue()
-                await self._read_clock()
+                asked_at = self._clock.wall()
+                described = await self._client.described(self._schedule.queue)
+                self._follow_clock(described, asked_at)
+                self._check_filter(described)
                 age_us = self._clock.monotonic() - self._started_at
                 ticks = ticks or Ticks(self._schedule, self._now() - age_us)
                 if (tick := self._next(ticks)) <= self._now():
@@ -205,12 +223,17 @@ class _TickSender:
                 "which is too much for the dedup_window; correct the clocks of its nodes"
             )
 
-    async def _read_clock(self) -> None:
+    def _check_filter(self, described: ops.Described) -> None:
+        if self._filter_warning is not None:
+            headers = self._headers(self._schedule.tick_after(self._now()))
+            self._filter_warning.check(self._schedule, headers, described.get("filters", {}))
+
+    def _follow_clock(self, described: ops.Described, asked_at: int) -> None:
         """Change the offset only as far as the reply proves it wrong, since a reply may be slow."""
-        before, previous = self._clock.wall(), self._offset_us
-        statuses = (await self._client.described(self._schedule.queue))["outlooks"].values()
+        previous = self._offset_us
+        statuses = described["outlooks"].values()
         if (time := max((each["now"] for each in statuses), default=None)) is not None:
-            self._offset_us = min(max(previous, time - self._clock.wall()), time - before)
+            self._offset_us = min(max(previous, time - self._clock.wall()), time - asked_at)
             ahead_us = time - self._clock.monotonic()
             self._highest_us = max(ahead_us, self._highest_us or ahead_us)
         if min(abs(self._offset_us), abs(self._offset_us - previous)) > _WRONG_CLOCK_US:
@@ -248,6 +271,12 @@ class _TickSender:
             report = log.warning if error.retriable else log.error
             report("schedule %r cannot send, retrying: %s", self._schedule.name, escape(str(error)))
 
+    def _headers(self, tick: int) -> dict[str, FilterValue]:
+        schedule = self._schedule
+        time = schedule.local_time(tick)
+        headers = {"raftq-schedule": schedule.name, "raftq-scheduled-at": time.isoformat()}
+        return {**schedule.headers, **headers}
+
     async def _send(self, tick: int) -> None:
         schedule = self._schedule
         time = schedule.local_time(tick)
@@ -261,14 +290,13 @@ class _TickSender:
                 # The queue's `on_expiry` applies. The delay keeps it from being ready meanwhile.
                 delay = ttl = 1 / SECOND_US
                 deliver_at = None
-        headers = {"raftq-schedule": schedule.name, "raftq-scheduled-at": time.isoformat()}
         # Workers of different releases must agree on this text.
         dedup_id = f"{schedule.name}@{time.astimezone(UTC).isoformat()}"
         receipt = await self._client.send(
             schedule.queue,
             schedule.body,
             key=schedule.key or (dedup_id.encode() if schedule.has_key_per_tick else None),
-            headers=schedule.headers | headers,
+            headers=self._headers(tick),
             priority=schedule.priority,
             timestamp=time,
             delay=delay,
@@ -282,11 +310,11 @@ class _TickSender:
 
 
 def _check_fit(schedule: Schedule, queue: QueueSummary) -> None:
-    if problem := _problem(schedule, queue):
+    if problem := schedule_problem(schedule, queue):
         raise InvalidArgument(f"queue {queue.name!r} {problem}")
 
 
-def _problem(schedule: Schedule, queue: QueueSummary) -> str | None:
+def schedule_problem(schedule: Schedule, queue: QueueSummary) -> str | None:
     """Why the queue would refuse a tick, or might deliver it twice."""
     needed = schedule.min_dedup_window
     if (window := queue.config.get("dedup_window_us", 0) / SECOND_US) < needed:

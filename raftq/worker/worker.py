@@ -56,6 +56,7 @@ from raftq.worker.recurring import ScheduleSender
 from raftq.worker.recycling import ProcessLimits
 from raftq.worker.schedule import Schedule, check_schedules
 from raftq.worker.shutdown import ShutdownDeadline, StopSignals, kill_subprocesses, limit_exit
+from raftq.worker.tick_filter import TickFilterWarning
 
 CONCURRENCY_MAX: Final = DEFAULT_PREFETCH
 PROCESSES_MAX: Final = 256
@@ -345,7 +346,11 @@ class Worker:
             sender = None
             if self._schedules:
                 sender = ScheduleSender(
-                    self._schedules, self._url, self._client_options, self._cluster_options
+                    self._schedules,
+                    self._url,
+                    self._client_options,
+                    self._cluster_options,
+                    self._filter_warning(),
                 )
                 stack.push_async_callback(sender.close)
             dispatcher = JobDispatcher(
@@ -369,6 +374,11 @@ class Worker:
             has_main_thread = suits_main_thread(self._handler, self._concurrency, self._hooks)
         facts = WorkerFacts(has_processes, has_main_thread, self._policy.max_handling_time)
         await self._policy.supervised.open(client, facts)
+
+    def _filter_warning(self) -> TickFilterWarning:
+        options = self._consumer_options
+        wanted = encode_filter(options["filter"])
+        return TickFilterWarning(self._queues, options["subscription"], wanted)
 
     def _burst(self, client: QueueClient[Any]) -> Burst | None:
         if not self._is_burst:

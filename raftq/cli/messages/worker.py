@@ -35,7 +35,9 @@ from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
 from raftq.worker.loading import NamedHandler, import_named
-from raftq.worker.logs import choose_json, log_to_stderr
+from raftq.worker.logs import choose_json, log, log_to_stderr
+from raftq.worker.reloading import WorkerReloader, follow_reloader
+from raftq.worker.source_files import changed_sources, source_directories
 
 HandlerArgument = Annotated[
     str | None,
@@ -61,6 +63,16 @@ QueueOption = Annotated[
 ]
 BurstOption = Annotated[
     bool, typer.Option("--burst", help="Exit once nothing in the queues is ready or running.")
+]
+CheckOption = Annotated[
+    bool,
+    typer.Option(
+        "--check",
+        help="With --app: only tell whether the code fits the cluster and its waiting jobs. Exit status 1 if not.",
+    ),
+]
+ReloadOption = Annotated[
+    bool, typer.Option("--reload", help="For development: restart when a Python file changes.")
 ]
 ProcessesOption = Annotated[
     int | None,
@@ -159,6 +171,8 @@ def worker(
     app: AppOption = None,
     queue: QueueOption = None,
     burst: BurstOption = False,
+    check: CheckOption = False,
+    reload: ReloadOption = False,
     concurrency: ConcurrencyOption = 1,
     processes: ProcessesOption = None,
     max_tasks: MaxTasksOption = None,
@@ -191,6 +205,8 @@ def worker(
 
     ```
     raftq worker --app tasks:jobs --concurrency 8
+    raftq worker --app tasks:jobs --check
+    raftq worker --app tasks:jobs --reload
     raftq worker tasks:resize --queue pictures --concurrency 8
     raftq worker tasks:render --queue reports --queue invoices --processes 4 --max-handling-time 5m
     raftq worker shop.mail:send --queue mails --backoff 10s --shutdown-timeout 2m
@@ -198,20 +214,16 @@ def worker(
     ```
     """
     names = [name.strip() for names in queue or () for name in names.split(",")]
-    _check_work(handler, app, names)
-    _prepare_output(log_json=log_json)
+    _check_work(handler, app, names, check=check, reload=reload)
+    if reload and not follow_reloader():
+        raise typer.Exit(_run_reloader(app or handler or "", log_json=log_json))
+    if not check:
+        _prepare_output(log_json=log_json)
     function = partial(_usage, parse_function, is_needed_here=processes is None)
     # With --app, the worker must see whether `on_start` is async, and imports the application anyway.
-    start_hook = partial(
-        _usage, parse_function, is_needed_here=processes is None or app is not None
-    )
-    create: Callable[..., Worker]
-    if app is None:
-        assert handler is not None
-        create = partial(Worker, function(handler), names, **client_options(servers))
-    else:
-        create = partial(_load_app(app, servers, context).worker, names or None)
-    running = create(
+    start_hook = function if app is None else partial(function, is_needed_here=True)
+    work = function(handler) if app is None else _load_app(app, servers, context)
+    options: dict[str, Any] = dict(  # noqa: C408 - they are keyword arguments.
         processes=processes, max_tasks=max_tasks, max_memory=max_memory, concurrency=concurrency,
         subscription=subscription, backoff=backoff, max_backoff=max_backoff,
         shutdown_timeout=shutdown_timeout, max_handling_time=max_handling_time,
@@ -223,14 +235,48 @@ def worker(
         schedules=[each for text in schedule or () for each in _usage(parse_schedules, text)],
         admin_listen=admin_listen, filter=parse_filter_flags(filters),
     )  # fmt: skip
-    log_to_stderr()
     if app is None:
         note_default_cluster(servers)
+        _run(Worker(work, names, **client_options(servers), **options), as_json=json)
+    elif check:
+        _run_check(work, names, options, as_json=json)
+    else:
+        _run(work.worker(names or None, **options), as_json=json)
+
+
+def _run(running: Worker, *, as_json: bool) -> None:
+    log_to_stderr()
     with advised():
-        report = partial(_print_stats, running.stats, as_json=json)
+        report = partial(_print_stats, running.stats, as_json=as_json)
         running.run_as_command(report, is_raftq_command=True)
     if running.stats.abandoned:
         raise typer.Exit(1)
+
+
+def _run_check(jobs: Any, queues: list[str], options: dict[str, Any], *, as_json: bool) -> None:
+    from raftq.jobs.checking import output  # noqa: PLC0415 - a worker starts sooner without it.
+
+    with advised(), output.showing_progress() as progress:
+        report = jobs.check(queues or None, progress=progress, **options)
+    report = output.for_cluster(report, jobs.settings.url)
+    if as_json:
+        print_json(output.report_json(report))
+    else:
+        for line in output.report_lines(report):
+            print_text(line)
+    if report.problems:
+        raise typer.Exit(1)
+
+
+def _run_reloader(name: str, *, log_json: bool) -> int:
+    """Repeat this command in a child process. `name` is its MODULE or MODULE:NAME."""
+    if log_json:
+        choose_json()
+    log_to_stderr()
+    directories = source_directories(name.rsplit(":", 1)[0].strip())
+    log.info("watching the Python files in %s", ", ".join(map(str, directories)))
+    reloader = WorkerReloader([sys.executable, *sys.orig_argv[1:]], say=log.info)
+    return reloader.run(changed_sources(directories))
 
 
 def _prepare_output(*, log_json: bool) -> None:
@@ -240,8 +286,14 @@ def _prepare_output(*, log_json: bool) -> None:
         choose_json()
 
 
-def _check_work(handler: str | None, app: str | None, queues: list[str]) -> None:
+def _check_work(
+    handler: str | None, app: str | None, queues: list[str], *, check: bool, reload: bool
+) -> None:
     """Raises: typer.BadParameter."""
+    if check and app is None:
+        raise typer.BadParameter("--check compares tasks with the cluster, so it needs --app")
+    if check and reload:
+        raise typer.BadParameter("give --check or --reload, not both")
     if (handler is None) == (app is None):
         raise typer.BadParameter("give either MODULE:FUNCTION and --queue, or --app MODULE:NAME")
     if app is None and not queues:

@@ -24,6 +24,7 @@ cache_writer  the thread that writes those
 fates         asks the queue what has become of a task
 logs          makes failures reach the log and `ADMINS`
 shared_loop   the event loop of async tasks
+deployment    describes the worker to `--check`
 reloading     restarts the worker when code changes
 api           Django's task API, or its backport
 """

@@ -113,9 +113,9 @@ class BackendQueues:
 
     def check_deduplicates(self, queue_name: str) -> None:
         """Raises: InvalidArgument if the queue would deliver a task that the outbox sends twice."""
-        if _outbox_problem(self.summary(queue_name)):
+        if outbox_problem(self.summary(queue_name)):
             self.queues.forget(queue_name)  # An operator may have changed it since.
-            if problem := _outbox_problem(self.summary(queue_name)):
+            if problem := outbox_problem(self.summary(queue_name)):
                 raise InvalidArgument(problem)
 
     def _known(self, queue_name: str, option: str) -> Any:
@@ -146,12 +146,12 @@ class BackendQueues:
         if not is_ordered_by_key(self.summary(queue_name)):
             return False
         if time.monotonic() >= self._keyed_until:
-            self._keyed = keyed_queues(self._alias, self._options)
+            self._keyed = set(keyed_queues(self._alias, self._options))
             self._keyed_until = time.monotonic() + _KEYED_SECONDS
         return queue_name in self._keyed
 
 
-def _outbox_problem(queue: QueueSummary) -> str | None:
+def outbox_problem(queue: QueueSummary) -> str | None:
     if not queue.config.get("dedup_window_us"):
         return (
             f"the outbox needs a dedup_window on the queue {queue.name!r}; "
@@ -165,20 +165,25 @@ def _outbox_problem(queue: QueueSummary) -> str | None:
     return None
 
 
-def keyed_queues(alias: str, options: Options) -> set[str]:
-    """The queues for which a task or a schedule declares a key. It imports tasks as a worker does."""
+def keyed_queues(alias: str, options: Options) -> dict[str, list[str]]:
+    """By queue, the tasks that declare a key or whose schedule does. It imports tasks as a worker does."""
     try:
         if apps.ready:
             import_tasks(options.imports)
     except Exception as error:  # A module may need what only the workers have.
         log.warning("cannot import all tasks to look for their keys: %r", error)
-    found = {task.queue_name for task in tasks_of(alias) if options.of(task).key}
+    found = {
+        (task.queue_name, task.module_path) for task in tasks_of(alias) if options.of(task).key
+    }
     named = [(each.task, each.key, each.queue_name) for each in options.schedules.values()]
     for path, key, queue_name in (*named, *((path, None, None) for path in options.tasks)):
         with suppress(UnknownTask, ImportError):
             if key or options.of(find_task(path)).key:
-                found.add(queue_name or find_task(path).queue_name)
-    return found
+                found.add((queue_name or find_task(path).queue_name, path))
+    by_queue: dict[str, list[str]] = {}
+    for name, path in sorted(found):
+        by_queue.setdefault(name, []).append(path)
+    return by_queue
 
 
 _shared: dict[tuple[str, float | None], tuple[object, BackendQueues]] = {}

@@ -43,7 +43,7 @@ from raftq.jobs.core.attempts import (
 from raftq.jobs.core.note_writers import NoteWriters
 from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
-from raftq.jobs.core.startup import Workload
+from raftq.jobs.core.workload import Workload
 from raftq.worker.flags import parse_function
 from raftq.worker.hooks import check_hook
 from raftq.worker.jobs import (

@@ -8,7 +8,7 @@ from raftq.contrib.django.api import InvalidTask, normalize_json
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.options import Options
 from raftq.errors import InvalidArgument
-from raftq.jobs.core.startup import TaskSchedule
+from raftq.jobs.core.workload import TaskSchedule
 from raftq.worker import Schedule
 from raftq.worker.loading import signature_of
 

@@ -10,6 +10,9 @@ client_thread  the one client of a process, for blocking and async callers
 queues         sends calls, and creates queues on first use
 result_log     the log that stores results
 attempts       decides whether a call runs, waits or has had its last attempt
-time_limits    applies a soft limit, and checks which limits a worker can enforce
+time_limits    applies a soft limit
+workload       what a worker consumes, runs and sends
+findings       what a worker warns of, and a check reports
+queue_rules    finds where a queue does not suit its tasks
 startup        creates and checks a worker's queues
 """

@@ -41,7 +41,7 @@ from raftq.client.producing.receipts import Receipt
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.core.queues import provide_queue
 from raftq.jobs.core.settings import Settings
-from raftq.jobs.core.startup import TaskSchedule
+from raftq.jobs.core.workload import TaskSchedule
 from raftq.limits import MIB
 from raftq.task_groups import cancel_all
 from raftq.worker.jobs import JobEnding

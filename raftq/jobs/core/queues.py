@@ -8,7 +8,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -172,16 +172,10 @@ class TaskQueues:
         )
 
     def require_keys(self, queue: QueueSummary, task_name: str) -> None:
-        """Raises: InvalidArgument if the queue ignores keys only because its creator knew of none.
-
-        Programs may rely on a queue without the label, or on an order that their settings choose.
-        """
-        if uses_keys(queue) or application_of(queue) is None:
+        """Raises: InvalidArgument if `refuses_keys` holds."""
+        if not refuses_keys(queue, self.settings):
             return
         queue_name = self.settings.queue_name(queue.name)
-        given = self.settings.given_for(queue_name)
-        if given.get("ordering", "key") != "key" or given.get("semantics") == "sqs":
-            return
         raise InvalidArgument(
             f"{task_name} declares a key, but the queue {queue.name!r} is not ordered by key: the "
             "process that created it had no task with one. Give the task a new queue, with "
@@ -238,7 +232,8 @@ class TaskQueues:
         self._queues[queue_name] = queue
         if self._checked_ids.get(queue_name) != queue.id:
             self._checked_ids[queue_name] = queue.id
-            _warn_of_fixed_options(self.settings.log, queue, wanted)
+            for text in fixed_option_warnings(queue, wanted):
+                self.settings.log.warning("%s", text)
 
 
 class _Timing(NamedTuple):
@@ -352,14 +347,23 @@ def uses_keys(queue: QueueSummary) -> bool:
     return is_ordered_by_key(queue) or any(map(queue.config.get, KEY_OPTIONS))
 
 
-def _warn_of_fixed_options(
-    log: logging.Logger, queue: QueueSummary, wanted: dict[str, Any]
-) -> None:
+def refuses_keys(queue: QueueSummary, settings: Settings) -> bool:
+    """Whether the queue ignores keys only because its creator knew of none, so a declared one is refused.
+
+    Programs may rely on a queue without the label, or on an order that their settings choose.
+    """
+    if uses_keys(queue) or application_of(queue) is None:
+        return False
+    given = settings.given_for(settings.queue_name(queue.name))
+    has_chosen_order = given.get("ordering", "key") != "key" or given.get("semantics") == "sqs"
+    return not has_chosen_order
+
+
+def fixed_option_warnings(queue: QueueSummary, wanted: dict[str, Any]) -> Iterator[str]:
     if wanted.get("encrypted") and not queue.config.get("encrypted"):
-        log.warning("the queue %r was created without encryption; use a new one", queue.name)
+        yield f"the queue {queue.name!r} was created without encryption; use a new one"
     if queue.config.get("priorities", 1) == 1 and wanted["priorities"] != 1:
-        log.warning(
-            "the queue %r was created without priorities, so those of its tasks have no "
-            'effect; use a new queue, or set "priorities": 1 in its options',
-            queue.name,
+        yield (
+            f"the queue {queue.name!r} was created without priorities, so those of its tasks have "
+            'no effect; use a new queue, or set "priorities": 1 in its options'
         )

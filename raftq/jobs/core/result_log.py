@@ -61,7 +61,7 @@ class ResultLog:
         if found is None:
             options = settings.new_results_log(has_encrypted_queue=bool(encrypted))
             found = await provide_queue(self._client, self.name, options)
-        problem = _problem(found, encrypted)
+        problem = result_log_problem(found, encrypted)
         self._log = None if problem else found  # An operator may replace a log that is refused.
         if problem:
             raise InvalidArgument(f"the log of results, {found.name!r}, {problem}")
@@ -145,7 +145,8 @@ class ResultLog:
         return [message.body for message in history.messages]
 
 
-def _problem(results: QueueSummary, encrypted_queues: list[str]) -> str | None:
+def result_log_problem(results: QueueSummary, encrypted_queues: list[str]) -> str | None:
+    """Why the log cannot take results, and what to do."""
     if not results.config.get("index_keys"):
         return "lacks index_keys; delete it, or use another queue_prefix"
     if results.config.get("keep_last"):  # A job's records can arrive in any order.

@@ -1,4 +1,4 @@
-"""Applies a task's `soft_time_limit`, and checks at a worker's start which limits it can enforce."""
+"""Applies a task's `soft_time_limit`, and refuses a worker that could not."""
 
 import inspect
 from collections.abc import Callable, Iterable
@@ -42,29 +42,3 @@ def require_main_thread(tasks: Iterable[Declaration]) -> None:
     for task in tasks:
         if task.options.soft_time_limit and not task.is_async:
             raise InvalidArgument(f"{task.name} has a soft_time_limit: {_NEEDS_MAIN_THREAD}")
-
-
-def warn_of_time_limits(
-    tasks: Iterable[Declaration], default: float, *, can_stop: Callable[[Declaration], bool]
-) -> None:
-    """`default` is the `max_handling_time` of tasks without their own, or 0."""
-    unenforced = []
-    for task in tasks:
-        hard_limit = task.options.max_handling_time or default
-        soft_limit = task.options.soft_time_limit
-        if hard_limit and not can_stop(task):
-            unenforced.append(task.name)
-        if hard_limit and soft_limit and soft_limit >= hard_limit:
-            log.warning(
-                "this worker fails %s at its max_handling_time of %g s, so its soft_time_limit of "
-                "%g s leaves no time to clean up",
-                task.name,
-                hard_limit,
-                soft_limit,
-            )
-    if unenforced:
-        log.warning(
-            "this worker cannot enforce the max_handling_time of %s without --processes. A task "
-            "that exceeds it counts as failed, although it runs on",
-            ", ".join(unenforced),
-        )

@@ -9,18 +9,19 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from django import db
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 
 from raftq.client.filter_text import parse_filter_flags
+from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.contrib.django.backend import RaftqBackend, raftq_backends
-from raftq.contrib.django.checks import cache_problems
 from raftq.contrib.django.declared import tasks_of
+from raftq.contrib.django.deployment import DjangoDeployment, cache_findings
 from raftq.contrib.django.queues import keyed_queues
-from raftq.contrib.django.reloading import WorkerReloader, follow_reloader
+from raftq.contrib.django.reloading import run_reloader
 from raftq.contrib.django.running import DatabaseHook, TaskHandler
 from raftq.contrib.django.schedules import read_schedules
 from raftq.env.service_output import buffer_output
@@ -28,14 +29,19 @@ from raftq.env.signals import survive_hangup
 from raftq.env.stdio import prepare_streams
 from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.jobs.core.startup import Workload, prepare_queues, prepare_results
+from raftq.jobs.checking.assess import assess
+from raftq.jobs.checking.gather import gather
+from raftq.jobs.core.findings import warn_of
+from raftq.jobs.core.startup import prepare_queues, prepare_results
 from raftq.jobs.core.time_limits import require_main_thread
+from raftq.jobs.core.workload import Workload
 from raftq.parsing import parse_duration
 from raftq.platforms import is_posix, require_posix
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
-from raftq.worker.logs import choose_json, log
+from raftq.worker.logs import choose_json
+from raftq.worker.reloading import follow_reloader
 from raftq.worker.soft_limits import can_interrupt_here
 
 _DURATION: Final = {"metavar": "DURATION"}
@@ -90,13 +96,14 @@ class Command(BaseCommand):
         add("--on-stop", help="Call this in each process after its last task.", **named)
         add("--schedule", action="append", metavar="FIELDS", help="As for `raftq worker`.")
         add("--filter", dest="filters", action="append", help="As for `raftq worker`.")
+        add("--check", action="store_true", help="Only tell whether the code fits the cluster.")
         add("--reload", action="store_true", help="For development: restart when code changes.")
         add("--log-json", action="store_true", help="Log JSON lines, unless LOGGING covers raftq.")
-        add("--json", action="store_true", help="Print the final counts as JSON.")
+        add("--json", action="store_true", help="Print the final counts, or a check, as JSON.")
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Here the process is the worker's own, unlike under `call_command`."""
-        if is_posix():
+        if is_posix() and "--check" not in argv:
             prepare_streams()
             buffer_output(as_json="--log-json" in argv)
             self.stdout, self.stderr = OutputWrapper(sys.stdout), OutputWrapper(sys.stderr)
@@ -104,10 +111,12 @@ class Command(BaseCommand):
 
     def execute(self, *args: Any, **flags: Any) -> Any:
         """The reloader leaves the system checks to its child, so that it outlives their errors."""
+        if flags.get("reload") and flags.get("check"):
+            raise CommandError("give --check or --reload, not both")
         if flags.get("reload") and is_posix() and not follow_reloader():
             if not self._called_from_command_line:
                 raise CommandError("--reload works only on the command line")
-            sys.exit(WorkerReloader(self.stderr.write).run())
+            sys.exit(run_reloader(self.stderr.write))
         return super().execute(*args, **flags)
 
     def handle(self, **flags: Any) -> None:
@@ -116,6 +125,9 @@ class Command(BaseCommand):
         stack = ExitStack()
         try:
             require_posix("a raftq worker")
+            if flags["check"]:
+                self._check_deployment(flags)
+                return
             with _exiting_on_signals():
                 worker = _prepare(flags, stack, owns_process=self._called_from_command_line)
             db.connections.close_all()  # Tasks open connections of their own.
@@ -128,14 +140,36 @@ class Command(BaseCommand):
         if worker.stats.abandoned:
             sys.exit(1)
 
+    def _check_deployment(self, flags: dict[str, Any]) -> None:
+        """Print the report of `--check`. Raises: CommandError if it has a problem."""
+        from raftq.jobs.checking import output  # noqa: PLC0415 - a worker starts sooner without it.
+
+        _, handler, deployment = _plan(flags, owns_process=True)
+        thread = handler.backend.cluster.thread
+        with output.showing_progress() as progress:
+            facts = thread.run(gather(thread.client, deployment, progress))
+        report = output.for_cluster(assess(deployment, facts), deployment.settings.url)
+        if flags["json"]:
+            self.stdout.write(json.dumps(output.report_json(report)))
+        else:
+            self.stdout.write("\n".join(output.report_lines(report)))
+        if report.problems:
+            raise CommandError("this code does not fit the cluster")
+
     def _report(self, stats: WorkerStats, *, as_json: bool) -> None:
         counts = asdict(stats)
         text = ", ".join(f"{count} {name}" for name, count in counts.items())
         self.stdout.write(json.dumps(counts) if as_json else text)
 
 
-def _prepare(flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = False) -> Worker:
-    """Refuse what is wrong, and only then create the queues."""
+class _Plan(NamedTuple):
+    worker: Worker
+    handler: TaskHandler
+    deployment: DjangoDeployment
+
+
+def _plan(flags: dict[str, Any], *, owns_process: bool) -> _Plan:
+    """Read the flags and the settings, and refuse what is wrong. It makes no request."""
     handler = TaskHandler(_alias(flags["backend"]), _given(flags, _OPTION_FLAGS))
     backend: RaftqBackend = handler.backend
     options, names = backend.settings, _queue_names(backend, flags["queue"])
@@ -159,16 +193,40 @@ def _prepare(flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = Fa
         **options.client,
     )
     keyed = keyed_queues(backend.alias, options)  # It imports the tasks that the settings name.
-    work = Workload(names, list(map(options.declaration, tasks_of(backend.alias))), recurring)
+    work = Workload(
+        queue_names=names,
+        tasks=list(map(options.declaration, tasks_of(backend.alias))),
+        schedules=recurring,
+        keyed=keyed,
+        enforces_keys=False,
+        may_get_own_key=keyed.__contains__,
+        max_handling_time=parse_duration(flags["max_handling_time"] or 0, "max_handling_time"),
+        can_stop=lambda _: flags["processes"] is not None,
+    )
     if not _runs_tasks_on_main_thread(flags, owns_process=owns_process):
         require_main_thread(work.tasks_on(*names))
+    deployment = DjangoDeployment(
+        settings=options,
+        work=work,
+        other_schedules=schedules,
+        subscription=flags["subscription"] or DEFAULT_SUBSCRIPTION,
+        all_queues=_queue_names(backend, None),
+    )
+    return _Plan(worker, handler, deployment)
+
+
+def _prepare(flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = False) -> Worker:
+    """Refuse what is wrong, and only then create the queues."""
+    worker, handler, deployment = _plan(flags, owns_process=owns_process)
+    backend: RaftqBackend = handler.backend
+    options = deployment.settings
+    work = deployment.work
     stack.enter_context(worker.serving_admin())  # Creating the queues waits through an outage.
     handler.work = work
-    handler.time_limits = _prepare_queues(backend, work, keyed, flags)
-    for problem in cache_problems(options.results_cache):
-        log.warning("the cache %r %s", options.results, problem)
+    handler.time_limits = _prepare_queues(backend, work)
+    warn_of(cache_findings(options))
     if options.outbox is not None:
-        for name in names:
+        for name in work.queue_names:
             backend.cluster.check_deduplicates(name)
         relay = backend.outbox_relay()
         if flags["burst"]:
@@ -177,19 +235,9 @@ def _prepare(flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = Fa
     return worker
 
 
-def _prepare_queues(
-    backend: RaftqBackend, work: Workload, keyed: set[str], flags: dict[str, Any]
-) -> dict[str, float]:
+def _prepare_queues(backend: RaftqBackend, work: Workload) -> dict[str, float]:
     cluster = backend.cluster
-    preparing = prepare_queues(
-        cluster.queues,
-        work,
-        keyed=keyed,
-        may_get_own_key=keyed.__contains__,
-        max_handling_time=parse_duration(flags["max_handling_time"] or 0, "max_handling_time"),
-        can_stop=lambda _: flags["processes"] is not None,
-    )
-    time_limits = cluster.thread.run(preparing)
+    time_limits = cluster.thread.run(prepare_queues(cluster.queues, work))
     if backend.settings.results is True:
         cluster.thread.run(prepare_results(cluster.results, backend.settings, work.queue_names))
     return time_limits

@@ -1,0 +1,133 @@
+"""Applies every rule to the facts of a check."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, cast
+
+from raftq.client.options import read_queue_options
+from raftq.client.results import QueueSummary
+from raftq.jobs.checking.deployment import Deployment
+from raftq.jobs.checking.gather import Facts
+from raftq.jobs.checking.grants import grant_findings
+from raftq.jobs.checking.report import CheckReport
+from raftq.jobs.core.findings import Finding, Kind
+from raftq.jobs.core.queue_rules import abandoned_queue, queue_findings, result_log_findings
+from raftq.jobs.core.queues import fixed_option_warnings
+from raftq.jobs.core.result_log import result_log_problem
+from raftq.jobs.core.settings import FEDERATED_QUEUE_OPTIONS, RESULTS_LOG, Settings
+from raftq.wire.operations import StoredConfig
+from raftq.worker.recurring import schedule_problem
+
+_Queues = Mapping[str, QueueSummary]
+"""By their names in the cluster: those that exist, and those that the application would create."""
+
+
+def assess(deployment: Deployment, facts: Facts) -> CheckReport:
+    """Raises: InvalidArgument if a missing queue could not be created with its options."""
+    settings = deployment.settings
+    queues = dict(facts.queues)
+    findings: list[Finding] = []
+    for queue_name in dict.fromkeys([*deployment.worker_queues(), *deployment.sender_queues()]):
+        name = settings.queue(queue_name)
+        if name in facts.missing:
+            queues[name] = _as_created(name, deployment.new_queue(queue_name), -len(queues))
+        findings += _queue(name, deployment, facts, queues)
+    with_results = _queues_with_results(deployment, facts)
+    if with_results:
+        findings += _result_log(settings, with_results, queues)
+    findings += _schedules(deployment, facts, queues)
+    findings += deployment.findings(queues)
+    findings += grant_findings(deployment, facts, has_results=bool(with_results))
+    findings += [abandoned_queue(queue, settings) for queue in facts.abandoned]
+    for backlog in facts.backlogs:
+        findings += backlog.findings()
+    return CheckReport(
+        findings=list(dict.fromkeys(findings)),
+        jobs_read=sum(each.read for each in facts.backlogs),
+        jobs_total=sum(each.total for each in facts.backlogs),
+    )
+
+
+def _as_created(name: str, options: dict[str, Any], unused_id: int) -> QueueSummary:
+    # It loads the whole state machine, which an application rarely needs.
+    from raftq.queue.config import QueueConfig  # noqa: PLC0415
+
+    local = {each: options[each] for each in options if each not in FEDERATED_QUEUE_OPTIONS}
+    config = QueueConfig.from_user(read_queue_options(local))
+    stored = cast("StoredConfig", config.to_map())
+    return QueueSummary(name, unused_id, stored, config.partitions, "active")
+
+
+def _queue(name: str, deployment: Deployment, facts: Facts, queues: _Queues) -> Iterator[Finding]:
+    settings = deployment.settings
+    queue = queues.get(name)
+    if queue is None:
+        text = f"the user has no grant on the queue {name!r}, and cannot see its options"
+        yield Finding("unchecked", "options", name, text)
+        return
+    if name in facts.missing:
+        text = f"the queue {name!r} does not exist yet; its first use creates it"
+        yield Finding("note", "new_queue", name, text)
+    yield from queue_findings(queue, settings, deployment.work)
+    for text in fixed_option_warnings(queue, deployment.new_queue(settings.queue_name(name))):
+        yield Finding("note", "options", name, text)
+    yield from _encryption(queue, settings, lenders=[])
+
+
+def _encryption(queue: QueueSummary, settings: Settings, lenders: list[str]) -> Iterator[Finding]:
+    """Compare the queue with the keys. Without one of its own, it takes the one that all `lenders` have."""
+    keys = settings.client.get("encryption_keys") or {}
+    if not queue.config.get("encrypted"):
+        if queue.name in keys:
+            text = f"the queue {queue.name!r} is not encrypted, so a client with a key for it refuses to send"
+            remedy = "Use a new queue, or remove the key"
+            yield Finding("problem", "encryption", queue.name, text, remedy)
+        return
+    borrowed = {_sealing_key(keys[name]) for name in lenders}
+    if queue.name not in keys and "*" not in keys and len(borrowed) != 1:
+        text = (
+            f"the queue {queue.name!r} is encrypted, and there is no key for it. A worker needs one"
+        )
+        remedy = "Add it to the application's encryption keys"
+        # A check may run where secrets are not available. Lenders show that it has them.
+        kind: Kind = "problem" if lenders else "unchecked"
+        yield Finding(kind, "encryption", queue.name, text, remedy)
+
+
+def _sealing_key(given: Any) -> object:
+    return given if isinstance(given, bytes) else next(iter(given), None)
+
+
+def _queues_with_results(deployment: Deployment, facts: Facts) -> list[str]:
+    promised = {each.queue for each in facts.backlogs if each.has_promised_result}
+    settings = deployment.settings
+    return [
+        settings.queue(name)
+        for name in deployment.work.queue_names
+        if deployment.keeps_results(name) or settings.queue(name) in promised
+    ]
+
+
+def _result_log(settings: Settings, sources: list[str], queues: _Queues) -> Iterator[Finding]:
+    known = [queues[name] for name in sources if name in queues]
+    encrypted = [queue.name for queue in known if queue.config.get("encrypted")]
+    name = settings.queue(RESULTS_LOG)
+    results = queues.get(name)
+    if results is None:
+        options = settings.new_results_log(has_encrypted_queue=bool(encrypted))
+        results = _as_created(name, options, 0)
+    if problem := result_log_problem(results, encrypted):
+        yield Finding("problem", "unfit_queue", name, f"the log of results, {name!r}, {problem}")
+    yield from result_log_findings(results, settings)
+    yield from _encryption(results, settings, lenders=settings.queues_with_keys)
+
+
+def _schedules(deployment: Deployment, facts: Facts, queues: _Queues) -> Iterator[Finding]:
+    for schedule in deployment.schedules:
+        problem = None
+        if queue := queues.get(schedule.queue):
+            problem = schedule_problem(schedule, queue)
+        elif schedule.queue in facts.missing:
+            problem = "does not exist; create it with a dedup_window"
+        if problem:
+            text = f"schedule {schedule.name!r}: the queue {schedule.queue!r} {problem}"
+            yield Finding("problem", "unfit_queue", schedule.queue, text)

@@ -1,0 +1,85 @@
+"""Compares a user's grants with what a worker does."""
+
+import shlex
+from collections.abc import Iterable, Iterator
+
+from raftq.calls.job_logs import ABORTS_LOG, PROGRESS_LOG
+from raftq.calls.notes import FAILURES_LOG, SCHEDULES_LOG
+from raftq.jobs.checking.deployment import Deployment, Need
+from raftq.jobs.checking.gather import Facts
+from raftq.jobs.core.findings import Finding
+from raftq.jobs.core.settings import RESULTS_LOG
+from raftq.security.permissions import User
+
+
+def grant_findings(deployment: Deployment, facts: Facts, *, has_results: bool) -> Iterator[Finding]:
+    user = facts.user
+    if user is None:
+        text = "each cluster of a federation has its own grants; check each with its own URL"
+        yield Finding("unchecked", "grant", "", text)
+        return
+    for need in _lacking(user, _needs(deployment, facts, has_results=has_results)):
+        text = (
+            f"the user {user.name!r} lacks the permission {need.permission} on {need.queue!r}, "
+            f"which it needs to {need.purpose}"
+        )
+        yield Finding("problem", "grant", need.queue, text, _remedy(user, [need]))
+    optional = _lacking(user, _optional_needs(deployment))
+    for purpose in dict.fromkeys(need.purpose for need in optional):
+        needs = [need for need in optional if need.purpose == purpose]
+        text = f"the user {user.name!r} lacks the optional grants to {purpose}"
+        yield Finding("note", "grant", needs[0].queue, text, _remedy(user, needs))
+
+
+def _needs(deployment: Deployment, facts: Facts, *, has_results: bool) -> Iterator[Need]:
+    settings = deployment.settings
+    for name in deployment.work.queue_names:
+        yield Need("receive", settings.queue(name), "run its jobs", deployment.subscription)
+    for schedule in deployment.schedules:
+        yield Need("send", schedule.queue, f"send the ticks of {schedule.name}")
+    if has_results:
+        results = settings.queue(RESULTS_LOG)
+        yield Need("send", results, "store results")
+        if results in facts.missing:
+            yield Need("manage", results, "create that log")
+    for name in deployment.worker_queues():
+        if settings.queue(name) not in facts.missing:
+            continue
+        yield Need("manage", settings.queue(name), "create that queue")
+        if target := settings.given_for(name).get("dead_letter_queue"):
+            yield Need("send", target, "create a queue that forwards its dead letters there")
+            if target in facts.missing:
+                yield Need("manage", target, "create that queue")
+    yield from deployment.needs()
+
+
+def _optional_needs(deployment: Deployment) -> Iterator[Need]:
+    """Yield the permissions without which a worker still runs its jobs."""
+    prefix = deployment.settings.queue_prefix
+    aborting = "stop aborted jobs"
+    for permission in "send", "receive":
+        yield Need(permission, prefix + ABORTS_LOG, aborting)
+        yield Need(permission, prefix + PROGRESS_LOG, "keep the progress of jobs")
+        if deployment.work.schedules:
+            yield Need(permission, prefix + SCHEDULES_LOG, "record its schedules for the Jobs page")
+    for name in deployment.work.queue_names:
+        yield Need("send", prefix + name, aborting)
+    yield Need("send", prefix + FAILURES_LOG, "record where in the code a job has failed")
+
+
+def _lacking(user: User, needs: Iterable[Need]) -> list[Need]:
+    """Return each missing permission once, with its first purpose."""
+    lacking: dict[tuple[str, str], Need] = {}
+    for need in needs:
+        if not user.may(need.permission, need.queue, need.subscription):
+            lacking.setdefault((need.permission, need.queue), need)
+    return list(lacking.values())
+
+
+def _remedy(user: User, needs: list[Need]) -> str:
+    commands = []
+    for queue in dict.fromkeys(need.queue for need in needs):
+        permissions = [need.permission for need in needs if need.queue == queue]
+        arguments = shlex.join([user.name or "", *permissions, "--queues", queue])
+        commands.append(f"`raftq user grant {arguments}`")
+    return f"As an administrator, run {' and '.join(commands)}"

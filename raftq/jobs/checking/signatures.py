@@ -1,0 +1,70 @@
+"""Compares a call with its task's signature, also behind decorators, without making the call."""
+
+import dis
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, Final
+
+from raftq.calls.format import Call
+from raftq.jobs.checking.deployment import Misfit
+from raftq.jobs.core.arguments import misfit_before_call
+from raftq.jobs.core.decorators import Arguments, innermost_calls
+from raftq.jobs.core.task_options import Declaration
+from raftq.worker.loading import signature_of
+
+_CHANGING_METHODS: Final = frozenset({"clear", "pop", "setdefault", "update"})
+_CHANGING_INSTRUCTIONS: Final = frozenset({"DELETE_SUBSCR", "STORE_SUBSCR"})
+
+
+def changed_arguments(reason: str) -> Misfit:
+    remedy = "Accept the old arguments until those jobs have run, and give what is new a default"
+    return Misfit("problem", "arguments", reason, remedy)
+
+
+def signature_misfit(task: Declaration, call: Call) -> Misfit | None:
+    if reason := misfit_before_call(task, call, may_lack_arguments=False):
+        return changed_arguments(reason)
+    positional = len(call.args) + task.takes_context
+    return _misfit_inside(task.function, positional, tuple(call.kwargs))
+
+
+@lru_cache(1024)
+def _misfit_inside(
+    function: Callable[..., Any], positional: int, keywords: tuple[str, ...]
+) -> Misfit | None:
+    """Judge the calls that the decorators may make. A guess must not fail a deploy, so it is unchecked."""
+    given = Arguments(tuple(object() for _ in range(positional)), dict.fromkeys(keywords))
+    try:
+        errors = [_binding_error(*each) for each in innermost_calls(function, given)]
+    except TypeError as error:
+        return changed_arguments(f"a decorator does not take this call: {error}")
+    except ValueError:  # Some built-in functions have no signature.
+        return None
+    if not errors or not all(errors):
+        return None
+    reason = f"its function does not take this call: {errors[0]}"
+    if len(errors) > 1 or _may_change_keywords(function):
+        return Misfit(
+            "unchecked", "arguments", f"unless a decorator changes the arguments, {reason}"
+        )
+    return changed_arguments(reason)
+
+
+def _binding_error(function: Callable[..., Any], call: Arguments) -> str | None:
+    try:
+        signature_of(function, follow_wrapped=False).bind(*call.args, **call.kwargs)
+    except TypeError as error:
+        return str(error)[:200]
+    return None
+
+
+def _may_change_keywords(function: Any) -> bool:
+    """Whether some wrapper changes a dict, as by `kwargs.pop("tenant")`, or has no code to look at."""
+    if not hasattr(function, "__wrapped__"):
+        return False
+    code = getattr(function, "__code__", None)
+    if code is None or not _CHANGING_METHODS.isdisjoint(code.co_names):
+        return True
+    if any(each.opname in _CHANGING_INSTRUCTIONS for each in dis.get_instructions(code)):
+        return True
+    return _may_change_keywords(function.__wrapped__)

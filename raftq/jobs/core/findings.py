@@ -1,0 +1,31 @@
+"""What a worker warns of at its start, and what `--check` reports."""
+
+from collections.abc import Iterable
+from typing import Literal, NamedTuple
+
+from raftq.worker.logs import log
+
+Kind = Literal["problem", "unchecked", "note"]
+
+
+class Finding(NamedTuple):
+    """One result of comparing an application with its cluster.
+
+    Attributes:
+        kind: "problem", "unchecked" or "note". Only a problem fails a check.
+        name: A stable identifier for programs, such as "unknown_task".
+        queue: The name in the cluster of the queue that it is about.
+        text: What was found. Its wording may change.
+        remedy: What to do, with commands in backticks; it may be empty.
+    """
+
+    kind: Kind
+    name: str
+    queue: str
+    text: str
+    remedy: str = ""
+
+
+def warn_of(findings: Iterable[Finding]) -> None:
+    for finding in findings:
+        log.warning("%s", f"{finding.text}. {finding.remedy}" if finding.remedy else finding.text)

@@ -1,0 +1,61 @@
+"""What a worker of tasks consumes, runs and sends."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from raftq.client.ports import SECOND_US
+from raftq.client.results import QueueSummary
+from raftq.jobs.core.queues import TaskQueues, is_ordered_by_key, level_in
+from raftq.jobs.core.task_options import Declaration
+from raftq.worker import Schedule
+
+
+class TaskSchedule(NamedTuple):
+    """A schedule that sends calls of a task, with the task's `priority`."""
+
+    task_name: str
+    queue_name: str
+    priority: int
+    schedule: Schedule
+
+    def set_level_and_key(
+        self, queue: QueueSummary, *, queues: TaskQueues, may_get_own_key: bool
+    ) -> None:
+        """A tick's level and key depend on the queue, which may be created again with other options."""
+        if self.schedule.key is not None:
+            queues.require_keys(queue, self.task_name)
+        self.schedule.priority = level_in(queue, self.priority)
+        self.schedule.has_key_per_tick = may_get_own_key and is_ordered_by_key(queue)
+
+
+class Workload(NamedTuple):
+    """The queues that a worker consumes, all the tasks that it knows, and the schedules that it sends."""
+
+    queue_names: Sequence[str]
+    tasks: Sequence[Declaration]
+    schedules: Sequence[TaskSchedule]
+    keyed: Mapping[str, Sequence[str]]
+    """By a queue's name, the tasks that declare keys for it."""
+    enforces_keys: bool
+    """Whether `enqueue` applies `TaskQueues.require_keys`. Django's does not."""
+    may_get_own_key: Callable[[str], bool]
+    """By a queue's name, as in `Outgoing`."""
+    max_handling_time: float | None
+    can_stop: Callable[[Declaration], bool]
+
+    @property
+    def used_queues(self) -> list[str]:
+        """The names of the queues that the worker consumes, or sends ticks to."""
+        scheduled = [each.queue_name for each in self.schedules]
+        return list(dict.fromkeys([*self.queue_names, *scheduled]))
+
+    def tasks_on(self, *queue_names: str) -> list[Declaration]:
+        """The tasks that are declared or scheduled for these queues."""
+        scheduled = {each.task_name for each in self.schedules if each.queue_name in queue_names}
+        return [
+            task for task in self.tasks if task.queue_name in queue_names or task.name in scheduled
+        ]
+
+    def time_limit(self, queue: QueueSummary) -> float:
+        """The `max_handling_time` of the queue's tasks that have none, or 0."""
+        return self.max_handling_time or queue.config.get("max_handling_time_us", 0) / SECOND_US

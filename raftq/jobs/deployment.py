@@ -1,0 +1,125 @@
+"""Describes a worker of `Jobs` to a check."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Final
+
+from raftq.calls.format import Call
+from raftq.client.client import BaseClient
+from raftq.client.results import QueueDescription, QueueSummary
+from raftq.errors import InvalidCall
+from raftq.jobs.abandoned import find_abandoned_queues
+from raftq.jobs.absorbing import own_queue_advice
+from raftq.jobs.checking.deployment import Deployment, Misfit, Need
+from raftq.jobs.checking.signatures import changed_arguments, signature_misfit
+from raftq.jobs.core.findings import Finding
+from raftq.jobs.core.settings import RESULTS_LOG
+from raftq.jobs.definitions import OnFailure, Registry, promises_result
+from raftq.jobs.on_failure import on_failure_problem
+from raftq.jobs.worker_plan import WorkerPlan, shared_keys
+
+_GONE: Final = Misfit(
+    "problem",
+    "unknown_task",
+    "no such task is declared",
+    "Keep the task until those jobs have run, or give its successor the old name with name=. "
+    "If another service runs it, declare it with jobs.remote",
+)
+_REMOTE: Final = Misfit(
+    "unchecked", "remote_task", "the task is remote, so only its own service can check it"
+)
+_FOREIGN: Final = Misfit(
+    "note", "unknown_task", "no such task is declared, but the queue may be another service's"
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobsDeployment(Deployment):
+    """Without `is_whole`, the worker has chosen its queues, and the check leaves out the others."""
+
+    tasks: Registry
+    plan: WorkerPlan
+    is_whole: bool
+
+    def new_queue(self, queue_name: str) -> dict[str, Any]:
+        return self.tasks.new_queue(self.settings, queue_name)
+
+    def worker_queues(self) -> list[str]:
+        targets = [on_failure.queue_name for _, _, on_failure in self._on_failures()]
+        return [*self.work.used_queues, *targets]
+
+    def sender_queues(self) -> list[str]:
+        return sorted(self.tasks.named_queues()) if self.is_whole else []
+
+    async def abandoned_queues(self, client: BaseClient[Any], /) -> list[QueueDescription]:
+        if not self.is_whole:
+            return []
+        return await find_abandoned_queues(client, self.settings, self.tasks, self.work.queue_names)
+
+    def keeps_results(self, queue_name: str) -> bool:
+        return any(task.keep_result for task in self.tasks.sent_to(queue_name))
+
+    def promises_result(self, call: Call, /) -> bool:
+        return promises_result(call)
+
+    def misfit(self, queue_name: str, call: Call) -> Misfit | None:
+        task = self.tasks.get(call.task)
+        if task is None:
+            return self._unknown(queue_name, call.task)
+        if misfit := signature_misfit(task, call):
+            return misfit
+        try:
+            self.tasks.read(call)
+        except InvalidCall as error:
+            return changed_arguments(str(error))
+        return None
+
+    def _unknown(self, queue_name: str, task_name: str) -> Misfit:
+        """Tell a removed task from another service's.
+
+        Services can share a prefix. So in a queue that this one does not name, only a task of one of
+        its packages counts as removed.
+        """
+        if self.tasks.is_remote(queue_name, task_name):
+            return _REMOTE
+        is_own_queue = queue_name in self.work.queue_names or queue_name in self.settings.queues
+        return _GONE if is_own_queue or _package(task_name) in self._packages else _FOREIGN
+
+    @cached_property
+    def _packages(self) -> set[str]:
+        """Those of the tasks. Without a prefix, a name without a package could be any application's."""
+        packages = {_package(task.name) for task in self.tasks}
+        return packages if self.settings.queue_prefix else packages - {""}
+
+    def needs(self) -> Iterator[Need]:
+        for _, name, on_failure in self._on_failures():
+            purpose = f"enqueue the on_failure of {name}"
+            yield Need("send", self.settings.queue(on_failure.queue_name), purpose)
+            if on_failure.task.unique is not None:
+                yield Need("send", self.settings.queue(RESULTS_LOG), purpose)
+                yield Need("receive", self.settings.queue(RESULTS_LOG), purpose)
+
+    def findings(self, queues: Mapping[str, QueueSummary]) -> Iterator[Finding]:
+        yield from self.plan.findings(self.settings, self.tasks)
+        for queue_name in self.work.queue_names:
+            queue = self.settings.queue(queue_name)
+            for name, other in shared_keys(self.tasks, queue_name, queues.get(queue)):
+                yield Finding("note", "keys", queue, own_queue_advice(name, other))
+        for queue_name, name, on_failure in self._on_failures():
+            source = queues.get(self.settings.queue(queue_name))
+            target = queues.get(self.settings.queue(on_failure.queue_name))
+            if source and target and (text := on_failure_problem(name, on_failure, source, target)):
+                yield Finding("problem", "unfit_queue", target.name, text)
+
+    def _on_failures(self) -> Iterator[tuple[str, str, OnFailure]]:
+        """Yield each `on_failure` that the worker may enqueue, after the failed task's queue and name."""
+        for queue_name in self.work.queue_names:
+            for task in self.tasks.sent_to(queue_name):
+                if task.on_failure is not None:
+                    yield queue_name, task.name, task.on_failure
+
+
+def _package(task_name: str) -> str:
+    package, dot, _ = task_name.partition(".")
+    return package if dot else ""
