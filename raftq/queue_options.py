@@ -332,6 +332,13 @@ def is_redrive_record(label: str) -> bool:
     return label.startswith(("aws:Move:", "aws:Redriven:"))
 
 
+def wants_marked_bodies(config: Mapping[str, Any]) -> bool:
+    """Whether SQS attributes ask for encryption, which a queue without `encrypted` leaves to its senders."""
+    is_managed = config.get(LABEL_PREFIX + "aws:SqsManagedSseEnabled") == "true"
+    has_kms_key = bool(config.get(LABEL_PREFIX + "aws:KmsMasterKeyId"))
+    return (is_managed or has_kms_key) and not config.get("encrypted")
+
+
 def filter_bits(config: Mapping[str, Any]) -> int:
     """The bits of `FILTERS_LABEL`, which is a Bloom filter of the names that have had a filter."""
     try:

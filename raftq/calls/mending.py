@@ -12,21 +12,20 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from raftq.calls.format import level_of
+from raftq.calls.forwarded import check_removal, open_return, return_held
 from raftq.calls.ids import JobId
+from raftq.calls.returns import Sent
 from raftq.calls.scan import JobScan, Leg, Selection
 from raftq.calls.seen import WAITING, Place, SeenJob
 from raftq.client.client import AsyncClient
 from raftq.client.held import HeldMessages
-from raftq.client.returning import copies_of
-from raftq.errors import AccessDenied, InvalidArgument
+from raftq.errors import AccessDenied
+from raftq.plurals import counted
 
 Action = Literal["retry", "cancel"]
 ACTS_ON: Final[dict[Action, tuple[str, ...]]] = {"retry": ("dead",), "cancel": WAITING}
 
 _CHANGED_TOGETHER: Final = 1_000
-_NO_MESSAGE: Final = (0, 1 << 60)
-"""A request for this position checks permissions and the feature level, and changes no message."""
 
 
 @dataclass(slots=True)
@@ -39,6 +38,8 @@ class Mending:
     changed: int = 0
     missed: int = 0
     """Jobs that were running, or whose state changed before the request arrived."""
+    kept: Counter[str] = field(default_factory=Counter)
+    """Jobs that stay in a dead-letter queue because the workers would not get them, by reason."""
     by_task: Counter[str] = field(default_factory=Counter)
     """The jobs that were selected."""
     seen_tasks: set[str] = field(default_factory=set)
@@ -97,10 +98,10 @@ class Mending:
         for (queue, holder), chosen in by_queues.items():
             for start in range(0, len(chosen), _CHANGED_TOGETHER):
                 part = chosen[start : start + _CHANGED_TOGETHER]
-                if self.dry_run:
-                    count = len(part)
-                elif holder is not None:
+                if holder is not None:
                     new_ids |= await self._send_back(queue, holder, part)
+                    continue
+                if self.dry_run:
                     count = len(part)
                 elif self.action == "retry":
                     receipts = [job.held.receipt for job in part]
@@ -120,46 +121,27 @@ class Mending:
         return await self.client.cancel(queue, receipts, ready=True)
 
     async def _send_back(self, queue: str, holder: str, jobs: list[SeenJob]) -> dict[JobId, JobId]:
-        """Apply rule 3. The dedup ids are those of the gateway's redrive, so either deduplicates the other."""
-        await self._check_removal(holder)
-        config = (await self.client.get_queue(queue)).config
-        copies = await copies_of(
-            [job.held.message for job in jobs],
-            queue=queue,
-            config=config,
-            describe=self.client.describe_queue,
-            clock=self.client._times.now,  # noqa: SLF001 - the clock that stamps its other sends.
-        )
-        sent = [job for job in jobs if job.held.message in copies]
-        messages = [job.held.message for job in sent]
-        dedup_ids = [
-            f"moved {each.source.target.queue_id} {each.partition} {each.offset}"
-            for each in messages
-        ]
-        receipts = await self.client.send_many(
-            queue,
-            [each.body for each in messages],
-            keys=[each.key for each in messages],
-            headers=[copies[each].headers for each in messages],
-            timestamp=[copies[each].timestamp for each in messages],
-            priority=[level_of(job.call.priority, config.get("priorities", 1)) for job in sent],
-            dedup_id=dedup_ids if config.get("dedup_window_us") else None,
-            acks="quorum",
-        )
-        await self.client.cancel(holder, [job.held.receipt for job in jobs], ready=True)
+        """Apply rule 3, and count the jobs."""
+        way = await open_return(self.client, holder=holder, queue=queue)
+        sent: Sent = {}
+
+        def note_removed(removed: Sent) -> None:
+            sent.update(removed)
+            self.changed += len(removed)
+
+        if self.dry_run:
+            kept = await way.would_keep([job.held.message for job in jobs])
+            self.changed += len(jobs) - len(kept)
+        else:
+            await check_removal(self.client, holder)
+            kept = await return_held(self.client, way, [job.held for job in jobs], note_removed)
+        self.kept.update(kept.values())
         return {
             job.id: job._replace(place=Place(queue, receipt.partition, receipt.offset)).id
-            for job, receipt in zip(sent, receipts, strict=True)
-            if job.call.id  # The id of a tick depends on a timestamp that a receipt does not have.
+            for job in jobs
+            # The id of a tick depends on a timestamp that a receipt does not have.
+            if job.call.id and (receipt := sent.get(job.held.message))
         }
 
-    async def _check_removal(self, holder: str) -> None:
-        """Refuse before the send, which would otherwise leave each job in both queues."""
-        [stats] = await self.client.queue_stats(holder)
-        if len(stats.subscriptions) > 1:
-            raise InvalidArgument(
-                f"the dead-letter queue {holder!r} has other subscriptions, which would lose these jobs; "
-                "redrive them from that queue's page in the dashboard"
-            )
-        await self.client.redrive(holder, offsets=[_NO_MESSAGE], dry_run=True)
-        await self.client.cancel(holder, [_NO_MESSAGE], ready=True)
+    def describe_kept(self) -> list[str]:
+        return [f"left {counted(count, 'job')} dead: {why}" for why, count in self.kept.items()]

@@ -37,6 +37,8 @@ _DETAILS_AT_ONCE: Final = 16
 _NEARBY_OFFSETS: Final = 100
 """A message with no other this close is read alone, so that scattered ones do not cost the whole log."""
 
+Choice = Callable[[BaseMessage], bool]
+
 
 class Detail(NamedTuple):
     """The state of the messages [start, stop), as in a `MessageStatus`. Only `detail_at` gives `attempts`."""
@@ -87,7 +89,10 @@ class Step(NamedTuple):
 class HeldMessages:
     """The messages of one queue, and of no later one with its name. Its methods raise `RaftqError`."""
 
-    def __init__(self, client: BaseClient[Any], info: QueueInfo) -> None:
+    def __init__(
+        self, client: BaseClient[Any], info: QueueInfo, only: Choice | None = None
+    ) -> None:
+        self._only = only
         self.name = info.name
         self.partitions = len(info.groups)
         self._client = client
@@ -97,9 +102,10 @@ class HeldMessages:
         self._may_send: bool | None = None
 
     @classmethod
-    async def open(cls, client: BaseClient[Any], queue: str) -> Self:
+    async def open(cls, client: BaseClient[Any], queue: str, *, only: Choice | None = None) -> Self:
+        """Messages that `only` rejects are left out before they are decrypted, so they need no key."""
         router = client._router  # noqa: SLF001
-        return cls(client, await router.recent_queue(queue, client.timeout))
+        return cls(client, await router.recent_queue(queue, client.timeout), only)
 
     async def detail_at(self, partition: int, offset: int) -> Detail:
         """The state of one message, also if it is finished."""
@@ -243,7 +249,7 @@ class HeldMessages:
             if messages is None:
                 yield from [None] * (part.stop - part.start)
                 continue
-            for message in messages:
+            for message in filter(self._only, messages) if self._only else messages:
                 try:
                     if decrypt is not None:
                         message.body = decrypt(message.body)

@@ -7,6 +7,8 @@ Rules:
 2. A letter that died as a foreign one has no copy in its origin. Its addressee has had its own.
 3. A copy with a key is not marked in a log with `keep_last`. It can supersede a message that another
    subscription still waits for, which would then get neither.
+4. A copy is refused if its subscription is gone, or has a filter that it does not match. A copy for any
+   subscription is refused if it matches no filter. Sending it would lose the letter.
 """
 
 import asyncio
@@ -19,6 +21,8 @@ from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.results import QueueDescription
 from raftq.errors import RaftqError
+from raftq.filters import Matcher, encode_filter
+from raftq.queue_options import FILTERS_KEY
 
 _ORIGIN: Final = "raftq-dead-"
 _DESCRIBE_SECONDS: Final = 1.0
@@ -32,6 +36,45 @@ class Copy(NamedTuple):
 
     headers: dict[str, HeaderValue]
     timestamp: float | None
+    receiver: str | None = None
+    """The subscription that must have got it before the letter is removed."""
+    refusal: str = ""
+    """Why it must not be sent."""
+
+
+def filter_refusal(queue: str, subscription: str) -> str:
+    return f"the filter of subscription {subscription} of {queue} no longer matches"
+
+
+def missing_refusal(queue: str, subscription: str) -> str:
+    return f"subscription {subscription} of {queue} no longer exists"
+
+
+class _Audience:
+    """A queue's subscriptions with their filters."""
+
+    def __init__(self, queue: QueueDescription) -> None:
+        self._queue = queue
+        self.names = list(queue.subscriptions)
+        texts = {name: encode_filter(wanted) for name, wanted in queue.filters.items()}
+        self._matcher = Matcher(texts.get(name, "") for name in self.names)
+
+    def judge(self, copy: Copy, *, is_queue_chosen: bool) -> Copy:
+        """Apply rule 4."""
+        queue = self._queue.name
+        mask = self._matcher.match(copy.headers)
+        matching = [name for bit, name in enumerate(self.names) if mask >> bit & 1]
+        if copy.receiver in matching:
+            return copy
+        if copy.receiver in self.names:
+            return copy._replace(refusal=filter_refusal(queue, copy.receiver))
+        if copy.receiver and not is_queue_chosen:
+            return copy._replace(refusal=missing_refusal(queue, copy.receiver))
+        if not self._queue.filters:
+            return copy._replace(receiver=None)
+        if not matching:
+            return copy._replace(refusal=f"no filter of {queue} matches")
+        return copy._replace(receiver=matching[0])
 
 
 async def copies_of(
@@ -41,16 +84,26 @@ async def copies_of(
     config: Mapping[str, object],
     describe: Describe,
     clock: Callable[[], int],
+    is_queue_chosen: bool = False,
 ) -> dict[BaseMessage, Copy]:
-    """The copies to send to `queue`, by letter and in order. Letters without one are only removed."""
-    existing = None
-    if any(_subscription_of(letter, queue) for letter in letters):
-        existing = await _subscriptions(describe, queue)
+    """The copies for `queue`, by letter and in order. Letters without one are only removed.
+
+    With `is_queue_chosen`, the letter of a deleted subscription is for any other.
+
+    Raises: RaftqError.
+    """
+    subscriptions = [_subscription_of(letter, queue) for letter in letters]
+    audience = None
+    if FILTERS_KEY in config and not all(subscriptions):
+        # Only the description tells in which subscription such a copy has to arrive.
+        audience = _Audience(await describe(queue))
+    elif any(subscriptions):
+        audience = await _audience_if_available(describe, queue)
+    existing = None if audience is None else audience.names
     # A time from before that wait could be late in a queue that is ordered by timestamp.
     now_us = clock()
     copies = {}
-    for letter in letters:
-        subscription = _subscription_of(letter, queue)
+    for letter, subscription in zip(letters, subscriptions, strict=True):
         if subscription and _died_as_foreign(letter, queue, subscription, existing or ()):
             continue
         headers = {
@@ -60,9 +113,10 @@ async def copies_of(
         may_supersede = letter.key and config.get("keep_last")
         if subscription and is_one_of_several and not may_supersede:
             headers[MARKER] = marker_for(subscription, queue=queue, time_us=now_us)
-            copies[letter] = Copy(headers, now_us / SECOND_US)
+            copy = Copy(headers, now_us / SECOND_US, subscription)
         else:
-            copies[letter] = Copy(headers, None)
+            copy = Copy(headers, None, subscription)
+        copies[letter] = audience.judge(copy, is_queue_chosen=is_queue_chosen) if audience else copy
     return copies
 
 
@@ -84,9 +138,9 @@ def _died_as_foreign(
     return addressee != subscription and addressee in existing
 
 
-async def _subscriptions(describe: Describe, queue: str) -> Collection[str] | None:
+async def _audience_if_available(describe: Describe, queue: str) -> _Audience | None:
     try:
         async with asyncio.timeout(_DESCRIBE_SECONDS):
-            return (await describe(queue)).subscriptions
+            return _Audience(await describe(queue))
     except (RaftqError, TimeoutError):
         return None

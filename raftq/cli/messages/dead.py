@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from raftq.calls.finding import JobFinder
+from raftq.calls.forwarded import Origin
 from raftq.calls.names import NamedPosition
 from raftq.calls.reading import ATTEMPTS_SPENT, call_in, listed_task
 from raftq.calls.resolving import find_message
@@ -38,6 +39,7 @@ from raftq.cli.framework.output import (
     print_text,
 )
 from raftq.cli.framework.tables import print_table
+from raftq.cli.messages.dead_forwarded import Forwarding, find_forwarding, return_letters
 from raftq.client.client import AsyncClient
 from raftq.client.results import DeadLetter, Redriven
 from raftq.endings import REJECTED
@@ -80,18 +82,22 @@ def list_dead_letters(
     raftq dead list orders --reason delivery_limit --json
     ```
     """
-    letters = with_client(
-        servers,
-        lambda client: client.dead_letters(
+
+    async def read(client: AsyncClient) -> tuple[list[DeadLetter], Forwarding | None]:
+        found = await client.dead_letters(
             name, subscription=subscription, reason=reason, limit=limit, partition=partition
-        ),
-    )
+        )
+        return found, await find_forwarding(client, servers, Origin(name, subscription, reason))
+
+    letters, forwarding = with_client(servers, read)
     if as_json:
         for letter in letters:
             print_json(_dead_letter_map(letter, with_body=False))
         return
     if not letters:
         print_text(f"{name} has no dead letters")
+        if forwarding:
+            forwarding.show()
         return
     rows = [_dead_letter_map(letter, with_body=False) for letter in letters]
     spent = [
@@ -187,6 +193,8 @@ def redrive(
 ) -> None:
     """Make dead letters ready again, with a fresh count of deliveries.
 
+    For those that were forwarded to a dead-letter queue, use `raftq dead return`.
+
     ```
     raftq dead redrive orders --dry-run
     raftq dead redrive orders --reason delivery_limit
@@ -195,8 +203,8 @@ def redrive(
     """
     names = read_names(positions or [], partition)
 
-    async def redrive_chosen(client: AsyncClient) -> Redriven:
-        return await client.redrive(
+    async def redrive_chosen(client: AsyncClient) -> tuple[Redriven, Forwarding | None]:
+        redriven = await client.redrive(
             name,
             subscription=subscription,
             reason=reason,
@@ -204,8 +212,9 @@ def redrive(
             offsets=await find_messages(client, name, names) if names else None,
             dry_run=dry_run,
         )
+        return redriven, await find_forwarding(client, servers, Origin(name, subscription, reason))
 
-    done = with_client(servers, redrive_chosen)
+    done, forwarding = with_client(servers, redrive_chosen)
     if as_json:
         print_json(
             {
@@ -214,6 +223,7 @@ def redrive(
                 "redriven": done.count,
                 "by_reason": dict(done.by_reason),
                 "dry_run": dry_run,
+                **(forwarding._asdict() if forwarding else {}),
             }
         )
         return
@@ -223,6 +233,11 @@ def redrive(
         f"{verb} {counted(done.count, 'dead letter')} of {name}"
         + (f" ({reasons})" if reasons else "")
     )
+    if forwarding:
+        forwarding.show()
+
+
+app.command("return")(return_letters)
 
 
 @app.command()

@@ -3,7 +3,8 @@
 A task runs in the gateway that started it, with its caller's current permissions and quotas,
 until their access key is deleted. Its record is a label of the source queue, changed only by
 compare-and-set, so every gateway can list and cancel it. Each message is published before it is
-acknowledged: a crash can duplicate one, but not lose it.
+acknowledged: a crash can duplicate one, but not lose it. A task that has to leave letters dead moves
+the others, and then fails, because only a failed task has a reason that SQS clients show.
 """
 
 import asyncio
@@ -16,13 +17,15 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raftq.client.message import Message
+from raftq.calls.returns import Sent
+from raftq.client.message import BaseMessage, Message
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.sqs import subscription_moves
 from raftq.gateway.sqs.call import Json, RequestShape, SqsCall, fetch
 from raftq.gateway.sqs.content import DEAD
 from raftq.gateway.sqs.errors import SqsError, check_range, invalid, translate
-from raftq.gateway.sqs.returning import publish_copies
+from raftq.gateway.sqs.kept_letters import KeptLetters
+from raftq.gateway.sqs.returning import return_between
 from raftq.gateway.sqs.sqs_queue import RESERVED, SqsQueue
 from raftq.security.permissions import User, names_subscription
 
@@ -34,6 +37,10 @@ _BATCH: Final = 100
 _PREFIX: Final = "Move:"
 _ACTIVE: Final = ("RUNNING", "CANCELLING")
 _STOPPED: Final = "GatewayStopped"
+_UNWANTED: Final = "LettersNotWanted"
+_RECORD_LENGTH_MAX: Final = 256
+_BLOCKED_SECONDS: Final = 2
+"""A task that holds letters ends after this long without a message, because they may block the rest."""
 
 
 class _Task(msgspec.Struct, array_like=True, frozen=True):
@@ -50,6 +57,14 @@ class _Task(msgspec.Struct, array_like=True, frozen=True):
     @property
     def label(self) -> str:
         return f"{RESERVED}{_PREFIX}{self.number % HISTORY}"
+
+    def encoded(self) -> str:
+        """Return the value of its label, with as much of the reason as fits."""
+        record = msgspec.json.encode(self).decode()
+        excess = len(record) - _RECORD_LENGTH_MAX
+        if excess > 0 and self.reason:
+            return replace(self, reason=self.reason[:-excess]).encoded()
+        return record
 
     def handle(self, source: SqsQueue) -> str:
         return f"move:{self.started_ms}:{source.name}"
@@ -75,7 +90,7 @@ async def _store(call: SqsCall, source: SqsQueue, task: _Task) -> bool:
     """Write the record, unless it has changed since `source` was read."""
     return await call.client.update_labels(
         source.name,
-        {task.label: msgspec.json.encode(task).decode()},
+        {task.label: task.encoded()},
         expected={task.label: source.labels.get(task.label)},
     )
 
@@ -99,14 +114,19 @@ class _Mover:
         self._task = task
         self._origins = origins
         self._moved = 0
+        self._kept = KeptLetters(call.client, STALE_SECONDS)
 
     async def run(self) -> None:
         status, reason = "FAILED", _STOPPED
         try:
             status, reason = await self._move_all(), ""
+            if status == "COMPLETED" and self._kept:
+                status = "FAILED"
+                reason = f"{_UNWANTED}: {self._kept.summary}"
         except (RaftqError, SqsError) as error:
             reason = translate(error).code
         finally:
+            await self._kept.requeue()
             with suppress(RaftqError):
                 await self._report(status, reason)
 
@@ -124,7 +144,7 @@ class _Mover:
     async def _move_all(self) -> str:
         client, task = self._call.client, self._task
         reported = due = time.monotonic()
-        while self._moved < task.total:
+        while (left := task.total - self._moved - len(self._kept)) > 0 and not self._kept.is_full:
             await asyncio.sleep(due - time.monotonic())
             if not await self._call.has_valid_key():
                 raise AccessDenied("the access key that started this task was deleted")
@@ -133,13 +153,16 @@ class _Mover:
                 if not await self._report():
                     return "CANCELLED"
                 reported = time.monotonic()
-            count = min(task.rate or _BATCH, _BATCH, task.total - self._moved)
+            await self._kept.extend_if_due()
             messages = await client.receive(
-                self._source.name, max_messages=count, visibility_timeout=STALE_SECONDS
+                self._source.name,
+                max_messages=min(task.rate or _BATCH, _BATCH, left),
+                wait=_BLOCKED_SECONDS if self._kept else 0,
+                visibility_timeout=STALE_SECONDS,
             )
             if not messages:
                 source = await client.describe_queue(self._source.name)
-                if not source.ready:
+                if not source.ready or self._kept:
                     break
                 if source.config.get("paused"):
                     raise SqsError("QueuePaused", "Resume the source queue.")
@@ -149,19 +172,30 @@ class _Mover:
         return "COMPLETED"
 
     async def _move(self, messages: list[Message]) -> None:
-        client, before = self._call.client, self._moved
+        client = self._call.client
+        unsettled: dict[BaseMessage, None] = dict.fromkeys(messages)
+
+        async def remove(sent: Sent) -> None:
+            await client.ack(list(sent))
+            self._moved += len(sent)
+            for letter in sent:
+                del unsettled[letter]
+
         try:
             for name, group in groupby(messages, self._destination):
                 if name is None:
                     raise SqsError("CouldNotDetermineMessageSource", "Give a DestinationArn.")
-                run = list(group)
                 target = await self._call.cache.get(client, name)
-                await publish_copies(self._call, run, source=self._source, target=target)
-                await client.ack(run)
-                self._moved += len(run)
+                way = return_between(
+                    self._call,
+                    source=self._source,
+                    target=target,
+                    is_target_chosen=self._task.destination is not None,
+                )
+                self._kept.add(await way.run(list(group), remove))
         except (RaftqError, SqsError):
             with suppress(RaftqError):
-                await client.nack(messages[self._moved - before :], count=False)
+                await client.nack(list(unsettled), count=False)
             raise
 
     def _destination(self, message: Message) -> str | None:

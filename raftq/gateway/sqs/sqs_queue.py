@@ -7,7 +7,7 @@ from raftq.client.encryption import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES
 from raftq.client.results import QueueSummary
 from raftq.federation.queues import FederatedQueue
 from raftq.limits import DEFAULT_MESSAGE_BYTES, MIB
-from raftq.queue_options import options_of
+from raftq.queue_options import options_of, wants_marked_bodies
 
 MAX_MESSAGE_BYTES: Final = MIB
 RESERVED: Final = "aws:"
@@ -43,8 +43,7 @@ class SqsQueue:
     @cached_property
     def is_marked(self) -> bool:
         """Whether the gateway encrypts new messages itself; see `sse`."""
-        is_requested = self.setting(MANAGED_SSE) == "true" or bool(self.setting(KMS_KEY))
-        return is_requested and not self.is_encrypted
+        return wants_marked_bodies(self.config)
 
     @property
     def stored_bytes(self) -> int:

@@ -45,7 +45,7 @@ async def start(call: SqsCall, arn: str, destination_arn: str | None, rate: int 
         advice = (
             f"Dead letters are forwarded to {target}. A move task from that queue returns each to "
             f"its own subscription. It needs receive and manage on {target}, and send on "
-            f"{source.queue.name}."
+            f"{source.queue.name}. `raftq dead return` returns those of one subscription."
         )
         if not redriven.count:  # A completed task would suggest that no letter is left.
             raise invalid(advice)

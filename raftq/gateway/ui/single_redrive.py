@@ -17,7 +17,7 @@ from raftq.client.message import Message
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.sqs.call import SqsCall
 from raftq.gateway.sqs.content import DEAD
-from raftq.gateway.sqs.returning import publish_copies
+from raftq.gateway.sqs.returning import return_between
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui.visit import Visit
 from raftq.queue_options import DEFAULTS
@@ -71,8 +71,9 @@ async def _redrive(visit: Visit, name: str, subscription: str, position: Positio
             if not queue.is_fifo:
                 await _requeue(call, [each for each in held if each is not message])
                 held = [message]
-            await publish_copies(call, [message], source=queue, target=target)
-            await client.ack([message])
+            way = return_between(call, source=queue, target=target)
+            if kept := await way.run([message], remove=lambda _: client.ack([message])):
+                raise InvalidArgument(f"the letter stays dead: {kept[message]}")
             held = [each for each in held if each is not message]
         finally:
             await _requeue(call, held)

@@ -1,0 +1,142 @@
+"""Returns chosen letters of a dead-letter queue, without receiving any.
+
+Rules:
+1. Letters are read from the log, and cancelled once they have returned. So the other letters keep their
+   delivery counts and their order, however many they are.
+2. A walk ends at the offsets at which the queue ended when it began, because letters can die again at once.
+3. It keeps no record. What it has not yet returned is still in the queue, where the next walk finds it.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, NamedTuple
+
+from raftq.calls.names import sqs_id_at
+from raftq.calls.returns import SHOWN_DEDUP_ID, Kept, Return, Sent
+from raftq.calls.seen import DEAD_HEADER
+from raftq.client.client import AsyncClient
+from raftq.client.held import Held, HeldMessages
+from raftq.client.message import BaseMessage
+from raftq.errors import InvalidArgument
+
+_RETURNED_TOGETHER: Final = 500
+_NO_MESSAGE: Final = (0, 1 << 60)
+"""A request for this position checks permissions and the feature level, and changes no message."""
+
+
+async def open_return(client: AsyncClient, *, holder: str, queue: str) -> Return:
+    """Prepare to return letters from the dead-letter queue `holder`. Raises: RaftqError."""
+    return Return(
+        client=client,
+        source=await client.get_queue(holder),
+        target=await client.get_queue(queue),
+        keyring=client._router.keyring,  # noqa: SLF001 - the keys of its other sends.
+        clock=client._times.now,  # noqa: SLF001 - the clock that stamps its other sends.
+        publish=partial(client.send_many, queue, acks="quorum"),
+        shown_id=_shown_id,
+    )
+
+
+async def _shown_id(letter: BaseMessage) -> str | None:
+    """A letter that was sent to an SQS FIFO queue shows its first message id."""
+    match str(letter.headers.get(DEAD_HEADER + "first-position", "")).rsplit(" ", 2):
+        case [identity, partition, offset] if SHOWN_DEDUP_ID in letter.headers:
+            return sqs_id_at(identity, partition, offset)
+    return None
+
+
+async def check_removal(client: AsyncClient, holder: str) -> None:
+    """Refuse before a send, which would otherwise leave each letter in both queues. Raises: RaftqError."""
+    [stats] = await client.queue_stats(holder)
+    if len(stats.subscriptions) > 1:
+        raise InvalidArgument(
+            f"the dead-letter queue {holder!r} has other subscriptions, which would lose these letters; "
+            "redrive them from that queue's page in the dashboard"
+        )
+    await client.redrive(holder, offsets=[_NO_MESSAGE], dry_run=True)
+    await client.cancel(holder, [_NO_MESSAGE], ready=True)
+
+
+async def return_held(
+    client: AsyncClient, way: Return, letters: Sequence[Held], on_removed: Callable[[Sent], None]
+) -> Kept:
+    """Return letters that were read from the log, after `check_removal`. Raises: RaftqError."""
+    receipts = {each.message: each.receipt for each in letters}
+
+    async def remove(sent: Sent) -> None:
+        await client.cancel(way.source.name, [receipts[each] for each in sent], ready=True)
+        on_removed(sent)
+
+    returning = asyncio.ensure_future(way.run(list(receipts), remove))
+    try:
+        return await asyncio.shield(returning)
+    except asyncio.CancelledError:
+        await returning  # Stopping between the send and the removal would repeat these letters.
+        raise
+
+
+class Origin(NamedTuple):
+    """Selects the letters that died in one subscription, for one reason or for any."""
+
+    queue: str
+    subscription: str
+    reason: str | None = None
+
+    def has(self, letter: BaseMessage) -> bool:
+        wanted = ((name, value) for name, value in self._asdict().items() if value)
+        return all(letter.headers.get(DEAD_HEADER + name) == value for name, value in wanted)
+
+
+@dataclass(slots=True)
+class SubscriptionReturn:
+    """One return of a subscription's forwarded letters, and what it has done so far."""
+
+    client: AsyncClient
+    origin: Origin
+    holder: str
+    dry_run: bool = False
+    returned: int = 0
+    kept: Counter[str] = field(default_factory=Counter)
+    """The letters that stay dead, by reason."""
+    in_flight: int = 0
+    """Letters that a consumer of the dead-letter queue holds."""
+    unreadable: int = 0
+
+    async def run(self, on_progress: Callable[[int, int], None]) -> None:
+        """`on_progress` gets the number of offsets searched, and their total. Raises: RaftqError."""
+        way = await open_return(self.client, holder=self.holder, queue=self.origin.queue)
+        messages = await HeldMessages.open(self.client, self.holder, only=self.origin.has)
+        rows = (await self.client.describe_queue(self.holder)).partitions
+        total = sum(row.next_offset - row.first_offset for row in rows)
+        if not self.dry_run:
+            await check_removal(self.client, self.holder)
+        searched = 0
+        for row in rows:
+            offsets = range(row.next_offset)
+            steps = messages.walk(
+                row.partition, offsets, tried=None, keeps=lambda each: each.state != "dead"
+            )
+            async for step in steps:
+                self.unreadable += step.unreadable
+                await self._return(way, step.found)
+                reached = min(max(step.stop, row.first_offset), row.next_offset)
+                on_progress(searched + reached - row.first_offset, total)
+            searched += row.next_offset - row.first_offset
+
+    async def _return(self, way: Return, found: list[Held]) -> None:
+        waiting = [each for each in found if each.detail.state != "in_flight"]
+        self.in_flight += len(found) - len(waiting)
+        for start in range(0, len(waiting), _RETURNED_TOGETHER):
+            part = waiting[start : start + _RETURNED_TOGETHER]
+            if self.dry_run:
+                kept = await way.would_keep([each.message for each in part])
+                self.returned += len(part) - len(kept)
+            else:
+                kept = await return_held(self.client, way, part, self._count)
+            self.kept.update(kept.values())
+
+    def _count(self, sent: Sent) -> None:
+        self.returned += len(sent)

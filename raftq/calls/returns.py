@@ -1,0 +1,179 @@
+"""Returns letters from a dead-letter queue. Move tasks, the dashboard and the commands all use `Return`.
+
+Rules:
+1. A letter is removed only after its copy has reached a quorum, so a crash can repeat it but not lose it.
+2. A letter whose subscription would not get the copy is *kept*: it stays in the dead-letter queue.
+   A filter can change while the copy is on its way, so its status is checked before the removal too.
+3. The target deduplicates by the letter's position, so two letters of one message both return.
+   A duplicate of a copy that was filtered is sent again, or it could not return within the window.
+4. If a send stores only some copies, as in a full queue, their letters are removed before the error is raised.
+"""
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+from raftq.calls.format import level_of
+from raftq.calls.reading import call_in
+from raftq.client.client import AsyncClient
+from raftq.client.encryption import Keyring
+from raftq.client.message import BaseMessage
+from raftq.client.producing.receipts import Receipt
+from raftq.client.returning import Copy, copies_of, filter_refusal, missing_refusal
+from raftq.endings import FILTERED, SETTLED_BEFORE
+from raftq.errors import InvalidArgument, RaftqError, UnsupportedVersion
+from raftq.federation.client import AsyncFederatedClient
+from raftq.queue_options import wants_marked_bodies
+
+SHOWN_DEDUP_ID: Final = "aws.MessageDeduplicationId"
+
+Sent = dict[BaseMessage, Receipt | None]
+"""Letters that can be removed, each with the receipt of its copy. A letter that died as a foreign one has none."""
+Kept = dict[BaseMessage, str]
+"""Letters that stay dead, each with the reason."""
+
+
+class Queue(Protocol):
+    """What a return needs to know of a queue."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def id(self) -> int: ...
+    @property
+    def config(self) -> Mapping[str, Any]: ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Return:
+    """The way from one dead-letter queue to one target. Its methods raise `RaftqError`."""
+
+    client: AsyncClient | AsyncFederatedClient
+    source: Queue
+    target: Queue
+    keyring: Keyring
+    clock: Callable[[], int]
+    publish: Callable[..., Awaitable[Sequence[Receipt]]]
+    """Sends bodies to the target, with the options of `send_many`, and waits for a quorum."""
+    shown_id: Callable[[BaseMessage], Awaitable[str | None]]
+    """The deduplication id that SQS clients see on a letter, if its copy is to show it."""
+    is_target_chosen: bool = False
+    """Whether the user has named the target. Any subscription may then take the letters of a deleted one."""
+
+    async def would_keep(self, letters: Sequence[BaseMessage]) -> Kept:
+        """Return the letters that `run` would keep, and change nothing."""
+        return _refused(await self._copies_of(letters))
+
+    async def run(
+        self, letters: Sequence[BaseMessage], remove: Callable[[Sent], Awaitable[None]]
+    ) -> Kept:
+        """Send the letters' copies, `remove` the letters that are no longer needed, and return the others."""
+        copies = await self._copies_of(letters)
+        kept = _refused(copies)
+        sent: Sent = {letter: None for letter in letters if letter not in copies}
+        pending = {letter: copy for letter, copy in copies.items() if letter not in kept}
+        deduplicates = bool(self.target.config.get("dedup_window_us"))
+        failure = None
+        while pending and failure is None:
+            receipts, failure = await self._send(pending, deduplicates=deduplicates)
+            missed = await self._missed(receipts, copies)
+            pending = {}
+            for letter, receipt in receipts.items():
+                if letter not in missed:
+                    sent[letter] = receipt
+                elif receipt.duplicate:
+                    pending[letter] = copies[letter]
+                else:
+                    kept[letter] = missed[letter]
+            deduplicates = False
+        if sent:
+            await remove(sent)
+        if failure is not None:
+            raise failure
+        return kept
+
+    async def _copies_of(self, letters: Sequence[BaseMessage]) -> dict[BaseMessage, Copy]:
+        return await copies_of(
+            letters,
+            queue=self.target.name,
+            config=self.target.config,
+            describe=self.client.describe_queue,
+            clock=self.clock,
+            is_queue_chosen=self.is_target_chosen,
+        )
+
+    async def _send(
+        self, copies: dict[BaseMessage, Copy], *, deduplicates: bool
+    ) -> tuple[dict[BaseMessage, Receipt], RaftqError | None]:
+        """Return the receipts of the copies that were stored, and the error of the others."""
+        for letter, copy in copies.items():
+            if shown_id := await self.shown_id(letter):
+                copy.headers[SHOWN_DEDUP_ID] = shown_id
+        try:
+            receipts = await self.publish(
+                [self._body_of(letter) for letter in copies],
+                keys=[letter.key for letter in copies],
+                headers=[copy.headers for copy in copies.values()],
+                timestamp=[copy.timestamp for copy in copies.values()],
+                priority=[self._priority_of(letter) for letter in copies],
+                dedup_id=[self._dedup_id_of(letter) for letter in copies] if deduplicates else None,
+            )
+        except RaftqError as error:
+            stored = {
+                letter: outcome
+                for position, letter in enumerate(copies)
+                if isinstance(outcome := error.by_position.get(position), Receipt)
+            }
+            return stored, error
+        return dict(zip(copies, receipts, strict=True)), None
+
+    def _body_of(self, letter: BaseMessage) -> bytes:
+        if wants_marked_bodies(self.target.config):
+            return self.keyring.seal_marked(self.target.name, letter.body)
+        return letter.body
+
+    def _priority_of(self, letter: BaseMessage) -> int:
+        """Forwarding drops a message's priority, but a job has it in its body too."""
+        levels = self.target.config.get("priorities", 1)
+        call = call_in(letter.body) if levels > 1 else None
+        return 0 if call is None else level_of(call.priority, levels)
+
+    def _dedup_id_of(self, letter: BaseMessage) -> str:
+        cluster = getattr(letter, "cluster", None)
+        partition = letter.partition if cluster is None else f"{cluster}/{letter.partition}"
+        return f"moved {self.source.id} {partition} {letter.offset}"
+
+    async def _missed(
+        self, receipts: dict[BaseMessage, Receipt], copies: dict[BaseMessage, Copy]
+    ) -> Kept:
+        """Return the letters whose stored copies have not reached their subscriptions."""
+        if isinstance(self.client, AsyncFederatedClient):
+            return {}  # Its queues have no filters.
+        by_receiver: dict[str, dict[BaseMessage, Receipt]] = defaultdict(dict)
+        for letter, receipt in receipts.items():
+            if receiver := copies[letter].receiver:
+                by_receiver[receiver][letter] = receipt
+        missed: Kept = {}
+        queue = self.target.name
+        for receiver, own in by_receiver.items():
+            try:
+                statuses = await self.client.message_status(
+                    queue, own.values(), subscription=receiver
+                )
+            except UnsupportedVersion:
+                continue  # Such a node has no filters.
+            except InvalidArgument:
+                missed |= dict.fromkeys(own, missing_refusal(queue, receiver))
+                continue
+            for letter, status in zip(own, statuses, strict=True):
+                if status.reason == FILTERED:
+                    missed[letter] = filter_refusal(queue, receiver)
+                elif status.state == "unknown" or status.reason == SETTLED_BEFORE:
+                    # It may have been created again since the send. A repeat is better than a loss.
+                    missed[letter] = f"subscription {receiver} of {queue} has no record of the copy"
+        return missed
+
+
+def _refused(copies: dict[BaseMessage, Copy]) -> Kept:
+    return {letter: copy.refusal for letter, copy in copies.items() if copy.refusal}

@@ -1,0 +1,182 @@
+"""`raftq dead return`, and the advice with which the other `dead` commands point to it."""
+
+from typing import Annotated, NamedTuple
+
+import typer
+
+from raftq.calls.forwarded import Origin, SubscriptionReturn
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    DEFAULT_SUBSCRIPTION,
+    JsonOption,
+    QueueArgument,
+    ServerOptions,
+    SubscriptionOption,
+    choice,
+)
+from raftq.cli.framework.output import print_json, print_text, print_warning
+from raftq.cli.framework.progress import ProgressBar
+from raftq.cli.framework.suggestions import suggested
+from raftq.client.client import AsyncClient
+from raftq.client.results import QueueDescription
+from raftq.endings import DEAD_LETTER_REASONS
+from raftq.errors import AccessDenied, InvalidArgument, RaftqError
+from raftq.plurals import counted
+
+
+class Forwarding(NamedTuple):
+    """Where a subscription's dead letters go, and the command that returns them."""
+
+    dead_letter_queue: str
+    return_command: str
+
+    def show(self) -> None:
+        print_text(
+            f"dead letters are forwarded to the queue {self.dead_letter_queue}; "
+            "to return those of this subscription, run:"
+        )
+        print_text(f"  {self.return_command}")
+
+
+async def find_forwarding(
+    client: AsyncClient, servers: ServerOptions, origin: Origin
+) -> Forwarding | None:
+    """Return None if the queue forwards nothing. Advice must not fail a command that has done its work."""
+    try:
+        holder = (await client.get_queue(origin.queue)).config.get("dead_letter_queue")
+    except RaftqError:
+        return None
+    words = [origin.queue, "-s", origin.subscription]
+    if origin.reason:
+        words += ["--reason", origin.reason]
+    return Forwarding(holder, suggested(servers, "dead", "return", *words)) if holder else None
+
+
+def return_letters(
+    name: QueueArgument,
+    subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
+    holder: Annotated[
+        str | None,
+        typer.Option(
+            "--from", metavar="QUEUE", help="Take them from this former dead-letter queue."
+        ),
+    ] = None,
+    reason: Annotated[
+        str | None,
+        typer.Option("--reason", help="Only this reason.", **choice(DEAD_LETTER_REASONS)),
+    ] = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Count the letters and change nothing.")
+    ] = False,
+    servers: ServerOptions = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Return a subscription's letters from the queue's dead-letter queue. The letters of others stay.
+
+    So does a letter that no longer matches the subscription's filter. After an interruption, run it again.
+    It raises the log of the dead-letter queue's group to feature level 6.
+
+    ```
+    raftq dead return orders -s billing --dry-run
+    raftq dead return orders -s billing --reason delivery_limit
+    ```
+    """
+
+    async def work(client: AsyncClient) -> SubscriptionReturn:
+        queue = await client.describe_queue(name)
+        origin = Origin(name, subscription, reason)
+        source = holder or _dead_letter_queue(queue, subscription, servers)
+        returning = SubscriptionReturn(client, origin, source, dry_run)
+        await _check_permissions(returning)
+        await _run(returning, as_json=as_json)
+        if subscription not in queue.subscriptions and not returning.kept:
+            raise InvalidArgument(
+                f"queue {name!r} has no subscription {subscription!r}; "
+                f"give -s with one of {', '.join(sorted(queue.subscriptions))}"
+            )
+        return returning
+
+    done = with_client(servers, work)
+    if as_json:
+        print_json(_result_map(done))
+    else:
+        _print_result(done)
+    if done.unreadable:
+        raise AccessDenied(
+            f"left {counted(done.unreadable, 'letter')} that cannot be decrypted or decoded; "
+            "give the queue's key in RAFTQ_ENCRYPTION_KEYS"
+        )
+
+
+def _dead_letter_queue(queue: QueueDescription, subscription: str, servers: ServerOptions) -> str:
+    if holder := queue.config.get("dead_letter_queue"):
+        return str(holder)
+    redrive = suggested(servers, "dead", "redrive", queue.name, "-s", subscription)
+    raise InvalidArgument(
+        f"queue {queue.name!r} has no dead-letter queue; use `{redrive}`, "
+        "or name a former one with --from"
+    )
+
+
+async def _check_permissions(returning: SubscriptionReturn) -> None:
+    """Name all that are missing at once."""
+    needed = [("receive", returning.holder)]
+    if not returning.dry_run:
+        needed += [("send", returning.holder), ("manage", returning.holder)]
+        needed += [("send", returning.origin.queue)]
+    user = await returning.client.whoami()
+    if missing := [f"{each} on {queue}" for each, queue in needed if not user.may(each, queue)]:
+        raise AccessDenied(f"returning these letters also needs {', '.join(missing)}")
+
+
+async def _run(returning: SubscriptionReturn, *, as_json: bool) -> None:
+    with ProgressBar() as bar:
+        has_begun = False
+
+        def show(searched: int, total: int) -> None:
+            nonlocal has_begun
+            if not has_begun and not as_json:
+                bar.phase(f"searching {returning.holder}", total=total)
+            has_begun = True
+            bar.advance(searched, counted(returning.returned, "letter"))
+
+        try:
+            await returning.run(show)
+        except BaseException:
+            bar.stop()
+            if returning.returned and not returning.dry_run:
+                print_warning(f"{_summary(returning)}; run it again for the rest", as_json=as_json)
+            raise
+
+
+def _summary(done: SubscriptionReturn) -> str:
+    verb = "would return" if done.dry_run else "returned"
+    return (
+        f"{verb} {counted(done.returned, 'dead letter')} from {done.holder} "
+        f"to subscription {done.origin.subscription} of {done.origin.queue}"
+    )
+
+
+def _print_result(done: SubscriptionReturn) -> None:
+    print_text(_summary(done))
+    for reason, count in done.kept.items():
+        print_text(f"left {counted(count, 'letter')} dead in {done.holder}: {reason}")
+    if done.in_flight:
+        print_text(
+            f"left {counted(done.in_flight, 'letter')} that a consumer of {done.holder} holds"
+        )
+
+
+def _result_map(done: SubscriptionReturn) -> dict[str, object]:
+    return {
+        "name": done.origin.queue,
+        "subscription": done.origin.subscription,
+        "dead_letter_queue": done.holder,
+        "returned": done.returned,
+        "kept": done.kept.total(),
+        "kept_by_reason": dict(done.kept),
+        "in_flight": done.in_flight,
+        "unreadable": done.unreadable,
+        "dry_run": done.dry_run,
+    }

@@ -1,0 +1,182 @@
+"""A subscription's letters return alone, and stay dead if it would not get them, in a simulated cluster."""
+
+import asyncio
+
+import pytest
+from gateway_world import run
+
+from raftq.calls.format import Call, encode
+from raftq.calls.forwarded import Origin, SubscriptionReturn
+from raftq.calls.mending import Mending
+from raftq.calls.scan import Selection
+from raftq.errors import NoQuorum, QueueExists, QueueFull
+
+BOTH = {"type": ["paid", "refund"]}
+PAID = {"type": "paid"}
+NO_MATCH = "the filter of subscription billing of q no longer matches"
+GONE = "subscription billing of q no longer exists"
+
+
+async def take(client, subscription, queue="q", *, reject=False):
+    found = await client.receive(queue, subscription=subscription, max_messages=100)
+    await (client.nack(found, reject=True) if reject else client.ack(found))
+    return [each.headers["type"] for each in found]
+
+
+async def bury(client, **options):
+    """Let a payment and a refund die in both subscriptions."""
+    await client.create_queue("dead", ordering="key")
+    await client.create_queue("q", dead_letter_queue="dead", **options)
+    await client.subscribe("q", "billing", filter=BOTH)
+    bodies = [encode(Call(task="a", id=digit * 32)) for digit in "01"]
+    await client.send_many("q", bodies, keys=b"k", headers=[{"type": "refund"}, PAID])
+    for name in ("default", "billing"):
+        await take(client, name, reject=True)
+    await asyncio.sleep(3)
+    return client
+
+
+async def recreate(client, wanted, name="billing"):
+    await client.unsubscribe("q", name)
+    if wanted:
+        await client.subscribe("q", name, filter=wanted)
+
+
+async def update(client, wanted):
+    await client.update_subscription("q", "billing", filter=wanted)
+
+
+async def return_billing(client, **options):
+    returning = SubscriptionReturn(client, Origin("q", "billing"), "dead", **options)
+    await returning.run(lambda *_: None)
+    return returning.returned, returning.kept
+
+
+def before_first(monkeypatch, client, method, step):
+    original = getattr(client, method)
+    steps = [step]
+
+    async def patched(*arguments, **options):
+        if steps:
+            await steps.pop()()
+        return await original(*arguments, **options)
+
+    monkeypatch.setattr(client, method, patched)
+
+
+@pytest.mark.parametrize("is_racing", [False, True])
+@pytest.mark.parametrize(
+    ("change", "wanted", "expected"),
+    [
+        (recreate, PAID, (1, {NO_MATCH: 1})),
+        (update, PAID, (1, {NO_MATCH: 1})),
+        (recreate, None, (0, {GONE: 2})),
+    ],
+)
+def test_a_letter_stays_dead_until_its_subscription_wants_it(
+    monkeypatch, change, wanted, expected, is_racing
+):
+    async def scenario(gateway):
+        client = await bury(gateway.admin, dedup_window=600)
+        if is_racing:
+            before_first(monkeypatch, client, "send_many", lambda: change(client, wanted))
+        else:
+            await change(client, wanted)
+            assert await return_billing(client, dry_run=True) == expected
+        assert await return_billing(client) == expected
+        seen = await take(client, "billing") if wanted else []
+        await (change(client, BOTH) if wanted else client.subscribe("q", "billing", filter=BOTH))
+        assert await return_billing(client) == (2 - len(seen), {})
+        assert sorted(seen + await take(client, "billing")) == ["paid", "refund"]
+        assert await take(client, "default") == []
+        others = await client.receive("dead", max_messages=10)
+        assert [each.delivery_count for each in others] == [1, 1]
+
+    run(scenario)
+
+
+def test_a_retried_job_whose_subscription_is_gone_stays_dead():
+    async def scenario(gateway):
+        client = await bury(gateway.admin)
+        await recreate(client, None, "default")
+        for dry_run in (True, False):
+            mending = Mending(client, "retry", dry_run)
+            await mending.change_all(Selection("q", None, ("dead",)))
+            assert (mending.changed, mending.missed) == (0, 0)
+            assert mending.describe_kept() == [
+                "left 2 jobs dead: subscription default of q no longer exists"
+            ]
+        assert await take(client, "billing") == []
+        assert (await client.describe_queue("dead")).ready == 4
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("options", "copies"), [({}, 2), ({"dedup_window": 600}, 1)])
+def test_a_failure_between_the_send_and_the_removal_loses_nothing(monkeypatch, options, copies):
+    async def fail():
+        raise NoQuorum
+
+    async def scenario(gateway):
+        client = await bury(gateway.admin, **options)
+        before_first(monkeypatch, client, "message_status", fail)
+        with pytest.raises(NoQuorum):
+            await return_billing(client)
+        assert await return_billing(client) == (2, {})
+        assert await take(client, "billing") == ["refund", "paid"] * copies
+
+    run(scenario)
+
+
+def test_an_interruption_repeats_nothing(monkeypatch):
+    async def scenario(gateway):
+        client = await bury(gateway.admin)
+
+        async def interrupt():
+            returning.cancel()
+
+        before_first(monkeypatch, client, "message_status", interrupt)
+        returning = asyncio.create_task(return_billing(client))
+        await asyncio.wait([returning])
+        assert returning.cancelled()
+        assert await return_billing(client) == (0, {})
+        assert await take(client, "billing") == ["refund", "paid"]
+
+    run(scenario)
+
+
+def test_a_full_queue_takes_each_letter_once():
+    async def scenario(gateway):
+        client = await bury(gateway.admin)
+        await client.update_queue("q", max_messages=1)
+        operator = gateway.clients["sender"]
+        await client.grant("sender", ["receive", "manage"], queues="dead")
+        await asyncio.sleep(1)
+        with pytest.raises(QueueFull):
+            await return_billing(operator)
+        await client.update_queue("q", max_messages=10)
+        assert await return_billing(operator) == (1, {})
+        assert await take(client, "billing") == ["refund", "paid"]
+
+    run(scenario)
+
+
+def test_a_queue_is_declared_again_while_a_move_task_writes_its_records():
+    async def scenario(gateway):
+        client = gateway.admin
+        await client.create_queue("q", labels={"team": "a"})
+
+        async def record():
+            for number in range(20):
+                records = dict.fromkeys(["aws:Move:0", "aws:Redriven:billing"], str(number))
+                await client.update_labels("q", records)
+
+        recording = asyncio.create_task(record())
+        while not recording.done():
+            declared = await client.create_queue("q", labels={"team": "a"})
+            await client.create_queue("q", **declared.options)
+        await recording
+        with pytest.raises(QueueExists, match="differs in label:team;"):
+            await client.create_queue("q", labels={"team": "b"})
+
+    run(scenario, nodes=3)
