@@ -11,4 +11,14 @@ census     counts each task's jobs within a limit of time
 finding    finds a job by its id
 resolving  finds the message or the job with any name
 mending    retries and cancels jobs
+run_now    makes waiting jobs ready
+job_logs   the logs of aborts and of progress
+aborts     asks for the abort of a job
+progress   what a job has reported
+job_queues which queues may have jobs, and which lack a worker
+successes  finds recent successes in a queue's log
+timing     when the ticks of a schedule are due
+notes      what workers note of their schedules and failures
+schedules  each schedule's last tick and its next
+situation  one job's progress, pending abort and place of failure
 """

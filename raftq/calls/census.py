@@ -6,13 +6,15 @@ Failing jobs are counted first. Each state has an allowance of its own, so a mil
 import asyncio
 import re
 from collections import Counter
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Collection, Coroutine, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raftq.calls.scan import JobScan, Leg, legs_of
+from raftq.calls.job_queues import may_have_successes, may_hold_messages
+from raftq.calls.scan import FOREIGN_MAX, JobScan, Leg, legs_of
 from raftq.calls.seen import STATES, SeenJob
+from raftq.calls.successes import SuccessSearch
 from raftq.client.administration.stats import QueueStats
 from raftq.client.held import HeldMessages
 from raftq.client.results import DEFAULT_SUBSCRIPTION
@@ -21,11 +23,11 @@ from raftq.task_groups import together
 
 MESSAGES_MAX: Final = 20_000
 """For each queue and kind of leg."""
-_FOREIGN_MAX: Final = 2_000
-"""A backlog that begins with this many other messages is taken to have no jobs."""
 _QUEUES_MAX: Final = 200
 _FAILING_SECONDS: Final = 3.0
 _BACKLOG_SECONDS: Final = 1.5
+_FINISHED_FOREIGN_MAX: Final = 500
+"""It is lower, because every queue in use has finished messages."""
 _REQUESTS_MAX: Final = 8
 _WALKS_MAX: Final = 12
 """A walk holds the messages of its last read while it waits for a turn."""
@@ -102,10 +104,15 @@ class Coverage:
 class Census:
     """One count of some queues."""
 
-    def __init__(self, scan: JobScan, queues: Iterable[QueueStats]) -> None:
+    def __init__(self, scan: JobScan, queues: Collection[QueueStats]) -> None:
         self.tasks: dict[tuple[str, str], TaskCount] = {}
-        in_use = sorted(filter(_may_hold_messages, queues), key=_trouble, reverse=True)
+        in_use = sorted(filter(may_hold_messages, queues), key=_trouble, reverse=True)
         self.coverage = {stats.name: Coverage(stats) for stats in in_use}
+        self.successes = {
+            stats.name: SuccessSearch(scan, stats.name)
+            for stats in sorted(queues, key=lambda stats: stats.unavailable_partitions)
+            if may_have_successes(stats)
+        }
         self._scan = scan
         self._turns = asyncio.Semaphore(_REQUESTS_MAX)
         self._walks = asyncio.Semaphore(_WALKS_MAX)
@@ -120,6 +127,27 @@ class Census:
             if not _is_urgent(queue, leg)
         ]
         await _within(_BACKLOG_SECONDS, backlogs)
+
+    async def count_successes(self, messages_max: int, seconds: float) -> None:
+        """Add the successes among about this many of each queue's newest finished messages."""
+        with_jobs = {queue for queue, _ in self.tasks}
+        searches = sorted(self.successes.values(), key=lambda each: each.queue not in with_jobs)
+        await _within(
+            seconds, [self._count_finished(each, messages_max) for each in searches[:_QUEUES_MAX]]
+        )
+
+    async def _count_finished(self, search: SuccessSearch, messages_max: int) -> None:
+        with suppress(RaftqError):
+            async with aclosing(search.steps()) as steps:
+                while search.examined < (
+                    messages_max if search.seen_tasks else _FINISHED_FOREIGN_MAX
+                ):
+                    async with self._turns:
+                        jobs = await anext(steps, None)
+                    if jobs is None:
+                        return
+                    while jobs:  # A queue that waits for its turn must not hold on to messages.
+                        self._add(jobs.pop())
 
     async def _count_failing(self, queue: Coverage) -> None:
         with suppress(RaftqError):
@@ -139,7 +167,7 @@ class Census:
             async with walks, aclosing(self._scan.walk(leg)) as steps:
                 while True:
                     async with turns:
-                        limit = MESSAGES_MAX if queue.has_jobs or leg.tried else _FOREIGN_MAX
+                        limit = MESSAGES_MAX if queue.has_jobs or leg.tried else FOREIGN_MAX
                         if queue.examined[leg.tried] > limit:
                             return
                         found = await anext(steps, None)
@@ -157,11 +185,6 @@ class Census:
         if key not in self.tasks:
             self.tasks[key] = TaskCount(*key)
         self.tasks[key].add(job)
-
-
-def _may_hold_messages(stats: QueueStats) -> bool:
-    counts = stats.subscriptions.get(DEFAULT_SUBSCRIPTION)
-    return bool(stats.unavailable_partitions or (counts and counts.depth + counts.dead))
 
 
 def _trouble(stats: QueueStats) -> int:

@@ -11,9 +11,18 @@ from typing import Final, NamedTuple
 
 from raftq.calls.format import Call
 from raftq.calls.ids import JobId, not_found
-from raftq.calls.records import Record, logs_for, read_records, telling_record
-from raftq.calls.scan import JobScan, Leg, legs_of
-from raftq.calls.seen import RESULTS_LOG, STATES, Place, SeenJob, in_own_queue, state_of
+from raftq.calls.notes import logs_named
+from raftq.calls.records import Record, read_records, telling_record
+from raftq.calls.scan import FOREIGN_MAX, JobScan, Leg, legs_of
+from raftq.calls.seen import (
+    RESULTS_LOG,
+    STATES,
+    Place,
+    SeenJob,
+    in_own_queue,
+    is_auxiliary_log,
+    state_of,
+)
 from raftq.client.client import AsyncClient
 from raftq.client.held import Detail, Held, HeldMessages
 from raftq.client.results import DEFAULT_SUBSCRIPTION
@@ -23,8 +32,6 @@ from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFo
 
 _FINISHED_MAX: Final = 20_000
 """An id without a position is looked for among this many of a queue's newest finished messages."""
-_FOREIGN_MAX: Final = 2_000
-"""Unless a queue is named, a search leaves a partition that begins with this many other messages."""
 
 
 class Story(NamedTuple):
@@ -167,7 +174,7 @@ class JobFinder:
         for each in sorted(stats, key=lambda each: bool(each.dead_letter_sources)):
             is_used = DEFAULT_SUBSCRIPTION in each.subscriptions and each.published
             may_have_jobs = is_used or each.unavailable_partitions
-            if not may_have_jobs or each.name.endswith(RESULTS_LOG):
+            if not may_have_jobs or is_auxiliary_log(each.name):
                 continue
             try:
                 messages = await HeldMessages.open(self._client, each.name)
@@ -194,7 +201,7 @@ class JobFinder:
                         return job
                     examined += found.examined + found.unreadable
                     has_jobs |= bool(found.jobs)
-                    if skips_foreign and not has_jobs and examined > _FOREIGN_MAX:
+                    if skips_foreign and not has_jobs and examined > FOREIGN_MAX:
                         break
         return None
 
@@ -222,7 +229,7 @@ class JobFinder:
     ) -> tuple[list[Record], str]:
         """A job's records, or else why a log that may have some cannot be read."""
         problem = ""
-        for log in logs_for(queue, await self._queue_names()):
+        for log in logs_named(RESULTS_LOG, await self._queue_names(), queue):
             try:
                 if records := await read_records(self._client, log, token=token, call_id=call_id):
                     return records, ""

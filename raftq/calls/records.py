@@ -4,14 +4,13 @@
 """
 
 import json
-from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
 from raftq.calls.ids import JobId
-from raftq.calls.seen import RESULTS_LOG, Place
+from raftq.calls.seen import Place
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, JobNotFound, QueueNotFound
 
@@ -72,12 +71,6 @@ class Record(msgspec.Struct, kw_only=True):
             job_id = JobId.parse(self.id)
             return Place(job_id.queue, job_id.partition, job_id.offset)
         return None
-
-
-def logs_for(queue: str | None, names: Iterable[str]) -> list[str]:
-    """The logs of results that may belong to a queue, or to any. The longest prefix comes first."""
-    logs = sorted((name for name in names if name.endswith(RESULTS_LOG)), key=len, reverse=True)
-    return [log for log in logs if queue is None or queue.startswith(log.removesuffix(RESULTS_LOG))]
 
 
 async def read_records(client: AsyncClient, log: str, *, token: str, call_id: str) -> list[Record]:

@@ -1,24 +1,29 @@
 """Walks the jobs of queues. Lists, counts, searches and changes of many jobs all use this scan."""
 
+import math
 from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftq.calls.reading import call_in
 from raftq.calls.seen import (
-    RESULTS_LOG,
+    Place,
     SeenJob,
     died_as_job,
     forwarded,
     in_own_queue,
+    is_auxiliary_log,
     origin_of,
     state_of,
 )
 from raftq.client.client import AsyncClient
 from raftq.client.held import Detail, Held, HeldMessages
 from raftq.client.options import OFFSET_MAX
+from raftq.endings import FILTERED
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
 
+FOREIGN_MAX: Final = 2_000
+"""Unless it is named, a queue that begins with this many other messages is taken to have no jobs."""
 _TRIED: Final = {"dead": ("dead",), "retrying": ("delayed", "ready"), "running": ("in_flight",)}
 """The states of jobs that a leader lists without walking the backlog, each with those of their messages."""
 
@@ -74,6 +79,8 @@ class Listing:
     body_bytes: int = 0
     max_bytes: int | None = None
     """The list ends early once the bodies of its jobs have this size."""
+    foreign_max: float = math.inf
+    """It also ends after this many messages, if none of them is a job."""
 
     def is_full(self, limit: int | None) -> bool:
         is_large = self.max_bytes is not None and self.body_bytes >= self.max_bytes
@@ -140,13 +147,25 @@ class JobScan:
 
     async def job_in(self, held: Held) -> SeenJob | None:
         call = call_in(held.message.body)
-        if call is None or held.message.queue.endswith(RESULTS_LOG):  # A result looks like a call.
+        if call is None or is_auxiliary_log(held.message.queue):  # A result looks like a call.
             return None
         origin = origin_of(held.message)
         is_parked = origin is not None and state_of(held.detail) == "ready"
         if origin and is_parked and await self._target_of(origin.queue) == held.message.queue:
             return forwarded(call, held, origin) if died_as_job(held.message) else None
+        if held.detail.state == "acked":
+            held = held._replace(detail=await self._meaning_of_ack(held, origin))
         return in_own_queue(call, held)
+
+    async def _meaning_of_ack(self, held: Held, origin: Place | None) -> Detail:
+        """Two kinds of messages are acknowledged without running, and must not count as successes."""
+        if held.is_for_others:
+            return held.detail._replace(state="discarded", reason=FILTERED)
+        if origin and await self._target_of(origin.queue) == held.message.queue:
+            return held.detail._replace(
+                state="unknown"
+            )  # A redrive acknowledges the letter that it moves.
+        return held.detail
 
     async def fill(
         self, listing: Listing, legs: Sequence[Leg], selection: Selection, limit: int | None
@@ -168,6 +187,11 @@ class JobScan:
                         listing.jobs.append(job)
                         listing.body_bytes += len(job.held.message.body)
                 listing.next = Cursor(number, found.stop)
+                if (
+                    not listing.seen_tasks
+                    and listing.examined + listing.unreadable > listing.foreign_max
+                ):
+                    return
             listing.next = Cursor(number + 1)
         listing.next = None
 

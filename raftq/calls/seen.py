@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 
 from raftq.calls.format import Call, call_id_at
 from raftq.calls.ids import JobId
+from raftq.calls.notes import FAILURES_LOG, SCHEDULES_LOG
 from raftq.calls.reading import call_in, cause_of_death
 from raftq.client.held import Detail, Held
 from raftq.client.message import BaseMessage
@@ -15,11 +16,19 @@ from raftq.failures import UNKNOWN_TASK, failures_before_death, is_failure
 
 STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
 """Those of a job that its queue still holds."""
+LISTED_STATES: Final = (*STATES, "succeeded")
 WAITING: Final = ("ready", "scheduled", "retrying")
 RESULTS_LOG: Final = "raftq-results"
 """The name of an application's log of results, after its prefix."""
 DEAD_HEADER: Final = "raftq-dead-"
 
+_AUXILIARY_LOGS: Final = (
+    RESULTS_LOG,
+    SCHEDULES_LOG,
+    FAILURES_LOG,
+    "raftq-aborts",
+    "raftq-progress",
+)
 _NAMES: Final = {"delayed": "scheduled", "in_flight": "running", "acked": "succeeded"}
 _OUTCOMES: Final = {
     "nacked": "failed",
@@ -108,6 +117,11 @@ class SeenJob(NamedTuple):
         return _OUTCOMES.get(attempt.outcome, attempt.outcome)
 
 
+def is_auxiliary_log(queue: str) -> bool:
+    """Whether it is one of the logs that an application has beside its queues of jobs."""
+    return queue.endswith(_AUXILIARY_LOGS)
+
+
 def state_of(detail: Detail) -> str:
     """One of `STATES`, or "succeeded", "cancelled", "discarded" or "unknown"."""
     # A job that waits for a worker that knows its task has an error, but no failure.
@@ -159,7 +173,7 @@ def forwarded(call: Call, held: Held, origin: Place) -> SeenJob:
 def job_id_of(message: BaseMessage | DeadLetter) -> JobId | None:
     """The id of the job at the message's own position, if it is a job."""
     call = call_in(message.body)
-    if call is None or message.queue.endswith(RESULTS_LOG):
+    if call is None or is_auxiliary_log(message.queue):
         return None
     place = Place(message.queue, message.partition, message.offset)
     return JobId.at(call, call_id_at(call, place, message.timestamp), **place._asdict())
@@ -176,6 +190,21 @@ def value_text(value: object) -> str:
         return json.dumps(value, ensure_ascii=False)
     except (ValueError, RecursionError):
         return "(too large to show)"
+
+
+def argument_names(call: Call) -> list[str]:
+    """The names of the first positional arguments, if the sender has given any."""
+    names = call.argument_names
+    if isinstance(names, list) and all(isinstance(name, str) for name in names):
+        return names[: len(call.args)]
+    return []
+
+
+def labeled_arguments(call: Call) -> list[tuple[str, object]]:
+    """Each argument with its name, or else with its number."""
+    labels = argument_names(call)
+    labels += map(str, range(len(labels) + 1, len(call.args) + 1))
+    return [*zip(labels, call.args, strict=True), *call.kwargs.items()]
 
 
 def arguments_text(call: Call) -> str:

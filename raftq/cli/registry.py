@@ -86,7 +86,8 @@ COMMANDS: Final = {
         "queues.commands:app", "Create, inspect, update, pause, move, promote and delete queues."
     ),
     "job": CommandEntry(
-        "messages.jobs:app", "Show, list, run, retry and cancel the jobs of raftq.jobs and Django."
+        "messages.jobs:app",
+        "Show, list, run, retry, cancel and abort the jobs of raftq.jobs and Django.",
     ),
     "dead": CommandEntry("messages.dead:app", "Inspect, redrive and purge dead letters."),
     "cluster": CommandEntry(

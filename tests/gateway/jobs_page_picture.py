@@ -2,11 +2,13 @@
 
 import shutil
 import tempfile
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from gateway_support import Site
 from playwright.sync_api import sync_playwright
+from support.waiting import until
 
 import raftq
 from raftq.jobs import Jobs
@@ -27,6 +29,12 @@ def have_a_bad_day(jobs, client):
 
     send_receipt = jobs.task(name="shop.send_receipt", queue="mail")(lambda order: None)
     remind = jobs.task(name="shop.remind", queue="mail")(lambda order: None)
+    jobs.task(name="shop.close_day", cron="0 2 * * *", timezone="Europe/Berlin", catch_up="1d")(
+        lambda: None
+    )
+    with jobs.batch() as batch:
+        for order in range(1_280):
+            batch.add(send_receipt, order)
     for order in range(1_000, 1_054):
         charge.enqueue(order, city="Zürich")
     for order in range(3):
@@ -40,6 +48,19 @@ def have_a_bad_day(jobs, client):
     client.receive("mail", max_messages=8, visibility_timeout=600)
 
 
+@contextmanager
+def working(jobs, client):
+    worker = jobs.worker(["default"])
+    with ThreadPoolExecutor() as threads:
+        threads.submit(worker.run)
+        try:
+            until(lambda: client.queue_stats("default")[0].subscriptions["default"].consumers)
+            until(lambda: client.queue_stats("raftq-schedules")[0].published > 3)
+            yield
+        finally:
+            worker.stop()
+
+
 def main():
     flags = ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
     with (
@@ -49,7 +70,7 @@ def main():
         raftq.Client(site.url) as client,
     ):
         have_a_bad_day(jobs, client)
-        with sync_playwright() as playwright:
+        with working(jobs, client), sync_playwright() as playwright:
             chromium = shutil.which("chromium")
             browser = playwright.chromium.launch(executable_path=chromium, args=flags)
             page = browser.new_page(viewport={"width": 1280, "height": 540})

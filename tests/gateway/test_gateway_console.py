@@ -308,6 +308,7 @@ def jobs_to_change(site, queue):
         return {
             "/ui/jobs/job/retry": dead.id,
             "/ui/jobs/job/run": task.using(delay=900).enqueue().id,
+            "/ui/jobs/job/abort": task.enqueue().id,
             "/ui/jobs/job/cancel": task.enqueue().id,
         }
 

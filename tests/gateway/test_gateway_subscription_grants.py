@@ -62,7 +62,7 @@ ROUTES = {
     ("POST", 303, 403, 403): "QUEUE/redrive QUEUE/purge",
     ("POST", 403, 403, 403): """/ui/create QUEUE/edit QUEUE/pause QUEUE/resume QUEUE/promote
         QUEUE/delete QUEUE/send QUEUE/cancel QUEUE/move/one /ui/jobs/retry /ui/jobs/cancel
-        /ui/jobs/run /ui/jobs/job/run
+        /ui/jobs/run /ui/jobs/job/run /ui/jobs/job/abort
         /ui/jobs/job/retry /ui/jobs/job/cancel /ui/users USER/delete USER/grant USER/revoke
         USER/password USER/tokens USER/tokens/revoke USER/keys USER/keys/delete""",
     ("POST", 400, 400, 400): "QUEUE/move QUEUE/move/cancel",

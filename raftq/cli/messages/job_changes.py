@@ -61,7 +61,7 @@ def cancel(
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """Cancel waiting jobs: those with these ids, or all of a task. Running jobs are not affected.
+    """Cancel waiting jobs: those with these ids, or all of a task. `raftq job abort` stops a running one.
 
     ```
     raftq job cancel default:0:17:9f3c2a71d0b84e65a1c7f02e6b5d4398
@@ -167,6 +167,8 @@ def _print_mending(mending: Mending, skipped: dict[str, str], new_ids: dict[str,
         print_text(f"left {job_id}: {why}")
     for old, new in new_ids.items():
         print_text(f"{old} has left the dead-letter queue, and is now {new}")
+    if action == "cancel" and "running" in skipped.values():
+        print_text("`raftq job abort` stops a running job")
     if action == "cancel" and "dead" in skipped.values():
         print_text(
             "a dead job does not run again; `raftq dead purge` discards all those of a queue"

@@ -5,13 +5,23 @@ from typing import Annotated, Final
 
 import typer
 
+from raftq.calls.job_queues import may_have_jobs
 from raftq.cli.framework.output import print_warning
+from raftq.client.administration.stats import QueueStats
+from raftq.client.client import AsyncClient
+from raftq.client.held import HeldMessages
 
 _SIMILARITY_MIN: Final = 0.9
 """It is high, because the tasks of one module share much of their names."""
 
 IdsArgument = Annotated[
     list[str] | None, typer.Argument(metavar="[ID]...", help="The jobs, as for `raftq job show`.")
+]
+AnyQueueArgument = Annotated[
+    str | None,
+    typer.Argument(
+        metavar="[QUEUE]", help="The queue's name. The default is all that you may receive from."
+    ),
 ]
 QueueOption = Annotated[
     str | None,
@@ -21,6 +31,28 @@ TaskOption = Annotated[
     str | None, typer.Option("--task", help="Only this task, by its full name, like shop.charge.")
 ]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Count the jobs and change nothing.")]
+
+
+async def chosen_queues(
+    client: AsyncClient, name: str | None, warnings: list[str]
+) -> list[QueueStats]:
+    """Return the named queue, or all whose jobs can be read, and add to `warnings`. Raises: RaftqError."""
+    queues = await client.queue_stats(name)
+    user = await client.whoami()
+    if name is not None:
+        if not user.may("receive", name):
+            messages = await HeldMessages.open(client, name)
+            await messages.detail_at(0, 0)  # The node's refusal says which grant is missing.
+        return queues
+    readable = []
+    for queue in filter(may_have_jobs, queues):
+        if not user.may("receive", queue.name):
+            warnings.append(f"left out {queue.name}, which needs the receive permission")
+        elif queue.unavailable_partitions:
+            warnings.append(f"left out {queue.name}, which has unavailable partitions")
+        else:
+            readable.append(queue)
+    return readable
 
 
 def suggest_task(task: str | None, seen_tasks: set[str], *, as_json: bool) -> None:

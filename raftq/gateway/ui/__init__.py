@@ -20,7 +20,11 @@
     dead_letters    list and redrive dead letters, and redrive dead-letter queues
     single_redrive  return one message of a dead-letter queue
     history         replays the log for one message
-    jobs            the jobs of each task, one job, and their retries and cancellations
+    jobs            the jobs and schedules of each task, and one job
+    job_list        the list of a task's jobs
+    job_lookup      finds the jobs that a page's parameters name
+    job_actions     retries, cancels and aborts jobs
+    job_run         makes waiting jobs ready
     users           users, permissions and credentials
 
 Pages are rendered on the server. `static/dashboard.js` refreshes them and draws the charts.

@@ -1,5 +1,6 @@
 """The buttons of the Jobs pages."""
 
+from raftq.calls.aborts import abort_job
 from raftq.calls.mending import ACTS_ON, Action, Mending
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.ui.forms import integer
@@ -15,6 +16,15 @@ async def change_one(action: Action, visit: Visit, params: Params) -> str:
     new_ids = await mending.change([story.seen] if story.seen else [])
     job_id = next(iter(new_ids.values()), story.id)
     return jobs_url("job", id=job_id, action=action, changed=mending.changed)
+
+
+async def abort_one(visit: Visit, params: Params) -> str:
+    """The job's page tells what has come of it, from the job's state at that time."""
+    story = await find_story(visit, params)
+    visit.require("send", story.queue)
+    if story.seen is not None:
+        await abort_job(visit.client, story.seen)
+    return jobs_url("job", id=story.id, action="abort")
 
 
 async def change_all(action: Action, visit: Visit, params: Params) -> str:
@@ -38,6 +48,7 @@ def outcome_of(params: Params) -> Context:
     return {
         "outcome": {
             "is_retry": params.get("action") == "retry",
+            "is_abort": params.get("action") == "abort",
             "changed": integer(params, "changed"),
             "missed": integer(params, "missed"),
             "run": run_outcome(params),

@@ -1,34 +1,53 @@
-"""The Jobs page, the list of a task's jobs, and the page of one job."""
+"""The Jobs page and the page of one job."""
 
 import asyncio
-from contextlib import suppress
 from typing import Final
 
+from raftq.calls.aborts import ABORTABLE
 from raftq.calls.census import Census, TaskCount
-from raftq.calls.scan import Cursor, JobScan, Listing
-from raftq.calls.seen import RESULTS_LOG, STATES
+from raftq.calls.job_queues import lacks_worker, may_have_jobs
+from raftq.calls.scan import JobScan
+from raftq.calls.schedules import REMOVED, ScheduleSearch
+from raftq.calls.seen import LISTED_STATES, STATES
+from raftq.calls.situation import WHY_STILL_RUNNING, read_situation
 from raftq.client.administration.stats import QueueStats
-from raftq.client.browse import PAGE_BYTES
+from raftq.errors import RaftqError
 from raftq.gateway.ui import pages
-from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_actions import outcome_of
-from raftq.gateway.ui.job_lookup import find_story, selection_of
+from raftq.gateway.ui.job_lookup import find_story
 from raftq.gateway.ui.visit import Context, Params, Visit
-from raftq.security.permissions import SYSTEM_QUEUES
 
 TASKS_SHOWN: Final = 200
-JOBS_PER_PAGE: Final = 50
-_LIST_SECONDS: Final = 3.0
+FINISHED_MAX: Final = 5_000
+"""Successes are counted among this many of a queue's messages."""
+_FINISHED_SECONDS: Final = 2.0
+_FURTHER_MAX: Final = 500_000
+"""The same, on request."""
+_FURTHER_SECONDS: Final = 10.0
+_SCHEDULES_SECONDS: Final = 3.0
+_LIVE_FINISHED_MAX: Final = 15_000
 _LIVE_MESSAGES_MAX: Final = 2_000
 """A page that has read more does not refresh itself, which would keep the gateway busy."""
 
 
 async def overview(visit: Visit, params: Params) -> Context:
     name, text = params.get("queue", ""), params.get("q", "").strip()
-    queues = await _queues(visit, name)
+    all_stats = await _stats(visit, name)
+    queues = {each.name: each for each in all_stats if may_have_jobs(each)}
     readable = [each for each in queues.values() if visit.user.may("receive", each.name)]
     census = Census(JobScan(visit.client), readable)
     await census.take()
+    looks_further = bool(params.get("further"))
+    if looks_further:
+        await census.count_successes(_FURTHER_MAX, _FURTHER_SECONDS)
+    else:
+        await census.count_successes(FINISHED_MAX, _FINISHED_SECONDS)
+    found = await _schedules(visit, readable, census, None if name else all_stats)
+    schedules = [
+        each
+        for each in found.schedules
+        if text.casefold() in f"{each.note.name} {each.note.task} {each.note.queue}".casefold()
+    ]
     is_dead_letter_queue = bool(name and name in queues and queues[name].dead_letter_sources)
     tasks = [
         each
@@ -50,35 +69,60 @@ async def overview(visit: Visit, params: Params) -> Context:
     if any(each.unreadable or not each.examined.total() for each in gaps):
         partial_totals.update(STATES)  # Whole tasks may be missing.
     examined = sum(each.examined.total() for each in census.coverage.values())
+    searches = census.successes.values()
+    finished = sum(each.examined for each in searches)
+    shown_queues = {each.queue for each in tasks} | {name}
+    shown_queues.update(each.note.queue for each in schedules if each.state != REMOVED)
     return outcome_of(params) | {
         "queue_name": name,
         "text": text,
-        "states": STATES,
+        "states": LISTED_STATES,
         "tasks": tasks[:TASKS_SHOWN],
         "task_count": len(tasks),
-        "totals": {state: sum(each.states[state] for each in tasks) for state in STATES},
+        "totals": {state: sum(each.states[state] for each in tasks) for state in LISTED_STATES},
         "partial": partial,
         "partial_totals": partial_totals,
         "gaps": gaps,
         "hidden": sorted(hidden | (queues.keys() - {each.name for each in readable})),
-        "is_live": examined <= _LIVE_MESSAGES_MAX,
+        "searches": [
+            each for each in searches if each.seen_tasks or each.unreadable or not each.examined
+        ],
+        "looks_further": looks_further,
+        "schedules": schedules,
+        "schedule_problems": found.problems,
+        "without_worker": [
+            each.name for each in readable if each.name in shown_queues and lacks_worker(each)
+        ],
+        "is_live": examined <= _LIVE_MESSAGES_MAX and finished <= _LIVE_FINISHED_MAX,
     }
 
 
-async def _queues(visit: Visit, name: str) -> dict[str, QueueStats]:
-    """The queues that can hold jobs: all, or one with its dead-letter queue."""
-    if name:
-        visit.require("receive", name)
-        found = await visit.client.queue_stats(name)
-        if found[0].dead_letter_queue_depth is not None:
-            found += await visit.client.queue_stats(found[0].dead_letter_queue)
-    else:
-        found = await pages.queues_in_use(visit)
-    return {
-        each.name: each
-        for each in found
-        if not each.name.endswith(RESULTS_LOG) and each.name not in SYSTEM_QUEUES
-    }
+async def _stats(visit: Visit, name: str) -> list[QueueStats]:
+    """All queues, or one with its dead-letter queue."""
+    if not name:
+        return await pages.queues_in_use(visit)
+    visit.require("receive", name)
+    found = await visit.client.queue_stats(name)
+    if found[0].dead_letter_queue_depth is not None:
+        found += await visit.client.queue_stats(found[0].dead_letter_queue)
+    return found
+
+
+async def _schedules(
+    visit: Visit, readable: list[QueueStats], census: Census, all_stats: list[QueueStats] | None
+) -> ScheduleSearch:
+    search = ScheduleSearch(visit.client)
+    names = {each.name for each in readable}
+    with_jobs = {queue for queue, _ in census.tasks}
+    with_jobs.update(each.queue for each in census.successes.values() if each.seen_tasks)
+    try:
+        async with asyncio.timeout(_SCHEDULES_SECONDS):
+            everything = all_stats or await visit.client.list_queues()
+            await search.read_notes(names, [each.name for each in everything])
+            await search.read_newest_ticks(sorted(with_jobs & names))
+    except (TimeoutError, RaftqError):
+        search.problems.append("not all schedules were read in time; try `raftq job schedules`")
+    return search
 
 
 def _mentions(count: TaskCount, text: str) -> bool:
@@ -98,27 +142,14 @@ def _partial_states(census: Census, queue: QueueStats | None, hidden: set[str]) 
     return states
 
 
-async def listing(visit: Visit, params: Params) -> Context:
-    selection = selection_of(params, STATES)
-    visit.require("receive", selection.queue)
-    scan = JobScan(visit.client)
-    legs = await scan.legs(selection.queue, selection.states)
-    start = Cursor(integer(params, "leg") or 0, integer(params, "offset") or 0)
-    found = Listing(start, max_bytes=PAGE_BYTES)
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_LIST_SECONDS):
-            await scan.fill(found, legs, selection, JOBS_PER_PAGE)
-    return outcome_of(params) | {
-        "queue_name": selection.queue,
-        "task": selection.task,
-        "state": params.get("state") or None,
-        "states": STATES,
-        "listing": found,
-        "is_first": not any(start),
-        "is_full": found.is_full(JOBS_PER_PAGE),
-        "hidden": scan.denied,
-    }
-
-
 async def job(visit: Visit, params: Params) -> Context:
-    return outcome_of(params) | {"story": await find_story(visit, params)}
+    story = await find_story(visit, params)
+    situation = await read_situation(visit.client, story)
+    return outcome_of(params) | {
+        "story": story,
+        "situation": situation,
+        "is_unfinished": story.state in ABORTABLE,
+        # Any other name would repeat a search of the queues.
+        "is_live": story.state in ABORTABLE and params.get("id") == story.id,
+        "why_still_running": WHY_STILL_RUNNING,
+    }

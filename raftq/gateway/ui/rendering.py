@@ -10,7 +10,13 @@ from urllib.parse import quote, urlencode
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from raftq.calls.reading import call_in, listed_task
-from raftq.calls.seen import arguments_text, cause_of_letter, job_id_of, value_text
+from raftq.calls.seen import (
+    arguments_text,
+    cause_of_letter,
+    job_id_of,
+    labeled_arguments,
+    value_text,
+)
 from raftq.client.filter_text import filter_as_text
 from raftq.gateway.ui.queue_settings import grouped
 from raftq.limits import KIB
@@ -124,6 +130,7 @@ def _templates(prefix: str) -> Environment:
         utc=_utc,
         from_now=_from_now,
         arguments=arguments_text,
+        labeled_arguments=labeled_arguments,
         value=value_text,
         sentence=_sentence,
         redact=redact,

@@ -20,6 +20,7 @@ function liveUrl() {
 }
 
 async function refresh() {
+  if (!document.querySelector("[data-live]")) return; // As after a job's end.
   const response = await fetch(liveUrl(), { signal: AbortSignal.timeout(TIMEOUT_MS) });
   if (response.redirected) return location.assign(response.url); // The session has ended.
   const page = new DOMParser().parseFromString(await response.text(), "text/html");

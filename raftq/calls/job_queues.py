@@ -1,0 +1,33 @@
+"""Tells from their statistics which queues may have jobs, and which lack a worker."""
+
+from raftq.calls.seen import is_auxiliary_log
+from raftq.client.administration.stats import QueueStats
+from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.security.permissions import SYSTEM_QUEUES
+
+
+def may_have_jobs(queue: QueueStats) -> bool:
+    if is_auxiliary_log(queue.name) or queue.name in SYSTEM_QUEUES:
+        return False
+    return DEFAULT_SUBSCRIPTION in queue.subscriptions or bool(queue.unavailable_partitions)
+
+
+def may_hold_messages(queue: QueueStats) -> bool:
+    counts = queue.subscriptions.get(DEFAULT_SUBSCRIPTION)
+    return bool(queue.unavailable_partitions or (counts and counts.depth + counts.dead))
+
+
+def may_have_successes(queue: QueueStats) -> bool:
+    """A late acknowledgement counts as discarded."""
+    counts = queue.subscriptions.get(DEFAULT_SUBSCRIPTION)
+    return bool(queue.unavailable_partitions or (counts and counts.settled + counts.discarded))
+
+
+def lacks_worker(queue: QueueStats) -> bool:
+    """Whether no worker is connected. A dead-letter queue and a standby need none."""
+    counts = queue.subscriptions.get(DEFAULT_SUBSCRIPTION)
+    if counts is None or queue.unavailable_partitions:
+        return False
+    if queue.dead_letter_sources or queue.is_standby:
+        return False
+    return not counts.consumers and not counts.in_flight

@@ -1,0 +1,121 @@
+"""Reads what the page of one job and `raftq job show` tell beyond the job's `Story`."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftq.calls.aborts import ABORTABLE, abort_log
+from raftq.calls.finding import Story
+from raftq.calls.job_logs import JobRef, find_application
+from raftq.calls.job_queues import lacks_worker
+from raftq.calls.notes import FAILURES_LOG, error_type, logs_named, read_failure
+from raftq.calls.progress import Progress, progress_log
+from raftq.calls.seen import WAITING, SeenJob
+from raftq.client.client import AsyncClient
+from raftq.errors import RaftqError
+from raftq.task_groups import together
+
+WHY_STILL_RUNNING: Final = (
+    "A plain task stops at its next report, or at once with --processes. "
+    "A worker of raftq 0.7.0, or one without a grant for the log of aborts, lets it finish."
+)
+
+_CLOCK_SECONDS: Final = 5.0
+"""The leaders of a queue and of a log have different clocks."""
+
+
+@dataclass(slots=True)
+class Situation:
+    """The circumstances of one job."""
+
+    location: str = ""
+    """Where in the code its last failure was raised."""
+    lacks_worker: bool = False
+    """It waits in a queue without a worker."""
+    progress: Progress | None = None
+    is_abort_pending: bool = False
+    """Its abort was requested, and it has not stopped yet."""
+    problems: list[str] = field(default_factory=list)
+    """Why something may be missing, here or in the story."""
+
+    @property
+    def percent(self) -> int | None:
+        """It is rounded down, so that 100 means that all is done."""
+        if self.progress is None or not self.progress.of:
+            return None
+        with suppress(ValueError, OverflowError):  # Another program has written the record.
+            return int(min(max(100 * self.progress.done / self.progress.of, 0), 100))
+        return None
+
+    @property
+    def progress_text(self) -> str:
+        if self.progress is None:
+            return ""
+        total = "" if self.progress.of is None else f" of {round(self.progress.of, 3)}"
+        percent = "" if self.percent is None else f" ({self.percent}%)"
+        return f"{round(self.progress.done, 3)}{total}{percent}"
+
+
+async def read_situation(client: AsyncClient, story: Story) -> Situation:
+    """What cannot be read is left out, so that the rest of the job is still shown."""
+    situation = Situation()
+    if story.seen is not None:
+        [situation] = await read_activity(client, story.queue, [story.seen])
+    if story.problem:
+        situation.problems.append(story.problem)
+    if story.state in WAITING:
+        with suppress(RaftqError):
+            [stats] = await client.queue_stats(story.queue)
+            situation.lacks_worker = lacks_worker(stats)
+    if story.seen is not None and story.seen.detail.error:
+        try:
+            situation.location = await _location(client, story.seen)
+        except RaftqError as error:
+            situation.problems.append(f"the log of failures cannot be read: {error}")
+    return situation
+
+
+async def read_activity(
+    client: AsyncClient, queue: str, jobs: Sequence[SeenJob]
+) -> list[Situation]:
+    """Return only the progress and the pending aborts of some of a queue's jobs."""
+    if not jobs:
+        return []
+    try:
+        application = await find_application(client, queue)
+        user = await client.whoami()
+    except RaftqError as error:
+        return [Situation(problems=[f"progress and aborts cannot be read: {error}"]) for _ in jobs]
+    reports = progress_log(client, application)
+    aborts = abort_log(client, application)
+    denied = [log.name for log in (aborts, reports) if not user.may("receive", log.name)]
+
+    async def read(job: SeenJob) -> Situation:
+        situation = Situation()
+        reference = JobRef.of_seen(job)
+        if denied and job.state == "running":
+            situation.problems.append(
+                f"aborts and progress need the receive permission on {' and '.join(denied)}"
+            )
+        try:
+            if aborts.name not in denied and job.state in ABORTABLE:
+                situation.is_abort_pending = await aborts.record_of(reference) is not None
+            if reports.name not in denied and (record := await reports.record_of(reference)):
+                situation.progress = record.progress
+        except RaftqError as error:
+            situation.problems.append(f"progress and aborts cannot be read: {error}")
+        return situation
+
+    return await together(map(read, jobs))
+
+
+async def _location(client: AsyncClient, job: SeenJob) -> str:
+    """A note counts only with the last error's type. A crash leaves none, and an older one would mislead."""
+    starts = [each.handed_out_at for each in job.detail.attempts if each.error]
+    since = max(starts, default=job.enqueued_at) - _CLOCK_SECONDS
+    names = [each.name for each in await client.list_queues()]
+    for log in logs_named(FAILURES_LOG, names, job.place.queue):
+        if note := await read_failure(client, log, str(job.id), since=since):
+            return note.location if note.error_type == error_type(job.detail.error) else ""
+    return ""

@@ -1,0 +1,72 @@
+"""`raftq job abort`."""
+
+from typing import Annotated
+
+import typer
+
+from raftq.calls.aborts import ABORTABLE, WAIT_SECONDS, abort_job
+from raftq.calls.finding import Story
+from raftq.calls.resolving import find_job
+from raftq.calls.situation import WHY_STILL_RUNNING
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
+from raftq.cli.framework.output import print_result
+from raftq.cli.framework.suggestions import suggested
+from raftq.cli.messages.job_options import QueueOption
+from raftq.client.client import AsyncClient
+from raftq.client.options import duration_us
+from raftq.client.ports import SECOND_US
+from raftq.task_groups import together
+
+
+def abort(
+    ids: Annotated[
+        list[str], typer.Argument(metavar="ID...", help="The jobs, as for `raftq job show`.")
+    ],
+    queue: QueueOption = None,
+    wait: Annotated[
+        str,
+        typer.Option(
+            "--wait", metavar="DURATION", help="How long to wait for a running job to stop."
+        ),
+    ] = f"{WAIT_SECONDS:g}s",
+    servers: ServerOptions = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Stop jobs, whether they wait or run. They end as cancelled, without a retry.
+
+    A job that has not stopped after --wait is reported as still running, and the request stands.
+
+    ```
+    raftq job abort default:0:17:9f3c2a71d0b84e65a1c7f02e6b5d4398
+    raftq job abort default:0:17:9f3c2a71d0b84e65a1c7f02e6b5d4398 --wait 1m --json
+    ```
+    """
+    seconds = duration_us(wait, "--wait") / SECOND_US
+
+    async def abort_one(client: AsyncClient, story: Story) -> None:
+        state = story.state
+        if story.seen is not None and state in ABORTABLE:
+            await abort_job(client, story.seen, seconds=seconds)
+            state = (await find_job(client, story.id, None)).state
+        text = _text(story.id, state, servers)
+        print_result(as_json, text, id=story.id, state=state, abort_requested=state in ABORTABLE)
+
+    async def abort_all(client: AsyncClient) -> None:
+        """All are found first, so that a wrong id changes nothing."""
+        stories = [await find_job(client, text, queue) for text in ids]
+        distinct = {story.id: story for story in stories}
+        await together(abort_one(client, story) for story in distinct.values())
+
+    with_client(servers, abort_all)
+
+
+def _text(job_id: str, state: str, servers: ServerOptions) -> str:
+    if state == "cancelled":
+        return f"aborted {job_id}: it is cancelled"
+    if state not in ABORTABLE:
+        return f"left {job_id}: it has ended first, and its state is {state}"
+    return (
+        f"{job_id}: abort requested, still {state}. {WHY_STILL_RUNNING} "
+        f"Watch it with `{suggested(servers, 'job', 'show', job_id)}`"
+    )

@@ -1,0 +1,234 @@
+"""`raftq job list`."""
+
+import json
+import math
+import sys
+from dataclasses import dataclass, field
+from typing import Annotated, Final
+
+import typer
+
+from raftq.calls.job_queues import lacks_worker, may_have_successes, may_hold_messages
+from raftq.calls.scan import FOREIGN_MAX, JobScan, Listing, Selection
+from raftq.calls.schedules import SeenSchedule
+from raftq.calls.seen import LISTED_STATES, STATES, SeenJob, arguments_text
+from raftq.calls.successes import SuccessList, SuccessSearch, newest_first
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions, choice
+from raftq.cli.framework.output import iso, print_json, print_text, print_warning
+from raftq.cli.messages.job_options import (
+    AnyQueueArgument,
+    QueueOption,
+    TaskOption,
+    chosen_queues,
+    suggest_task,
+)
+from raftq.cli.messages.job_output import job_map, no_worker_text, shortened
+from raftq.cli.messages.job_schedules import find_schedules, print_schedules
+from raftq.client.administration.stats import QueueStats
+from raftq.client.client import AsyncClient
+from raftq.errors import AccessDenied, RaftqError
+
+SEARCHED_MAX: Final = 500_000
+"""Successes are looked for among this many of a queue's finished messages."""
+_ALIASES: Final = {"delayed": "scheduled", "in_flight": "running", "acked": "succeeded"}
+"""The names that `raftq queue status` has for these states."""
+
+
+def list_jobs(
+    name: AnyQueueArgument = None,
+    queue: QueueOption = None,
+    task: TaskOption = None,
+    state: Annotated[
+        str | None,
+        typer.Option("--state", help="Only this state.", **choice((*LISTED_STATES, *_ALIASES))),
+    ] = None,
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", min=0, help="Maximum number to show; 0 shows all.")
+    ] = 1_000,
+    servers: ServerOptions = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """List unfinished and dead jobs, the failing ones first, or recent successes. Nothing is consumed.
+
+    Successes come from what the log still holds, the newest first, and a last line says how far back that is.
+
+    ```
+    raftq job list
+    raftq job list --state succeeded --task shop.nightly_report
+    raftq job list default --task shop.charge --state dead --json
+    ```
+    """
+    if name is not None and queue not in {None, name}:
+        raise typer.BadParameter("give either QUEUE or --queue")
+    found = _JobList(
+        name=queue if name is None else name,
+        task=task,
+        state=state and _ALIASES.get(state, state),
+        limit=limit or None,
+    )
+
+    async def read(client: AsyncClient) -> list[SeenSchedule]:
+        queues = await chosen_queues(client, found.name, found.warnings)
+        await found.read(JobScan(client), queues)
+        if found.name or task or state or as_json:
+            return []
+        return await find_schedules(client, queues, found.warnings)
+
+    schedules = with_client(servers, read)
+    if as_json:
+        for job in found.jobs:
+            print_json(job_map(job))
+    elif found.jobs:
+        _print_jobs(found.jobs)
+    else:
+        subject = f"{found.name} has" if found.name else "found"
+        print_text(f"{subject} no {'such' if task or state else 'unfinished or dead'} jobs")
+    if schedules:
+        print_text("")
+        print_schedules(schedules)
+    for successes in found.searched:
+        _print_reach(successes, as_json=as_json)
+    for text in found.warnings:
+        print_warning(text, as_json=as_json)
+    suggest_task(task, found.seen_tasks, as_json=as_json)
+
+
+@dataclass(slots=True, kw_only=True)
+class _JobList:
+    """The jobs of one queue or of all, and what is left out."""
+
+    name: str | None
+    task: str | None
+    state: str | None
+    limit: int | None
+    jobs: list[SeenJob] = field(default_factory=list)
+    searched: list[SuccessList] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    seen_tasks: set[str] = field(default_factory=set)
+    has_more: bool = False
+
+    async def read(self, scan: JobScan, queues: list[QueueStats]) -> None:
+        """Among all queues, one that cannot be read is left out with a warning. Raises: RaftqError."""
+        add = self._add_successes if self.state == "succeeded" else self._add_held
+        for queue in queues:
+            try:
+                tasks = await add(scan, queue)
+            except RaftqError as error:
+                if self.name:
+                    raise
+                self.warnings.append(f"left out {queue.name}: {error}")
+                continue
+            self.seen_tasks |= tasks
+            if (tasks or self.name) and lacks_worker(queue):
+                self.warnings.append(no_worker_text(queue.name))
+            self._keep_first()
+        self.warnings += [
+            f"the dead jobs in {each} need the receive permission" for each in scan.denied
+        ]
+        if self.has_more:
+            self.warnings.append(f"these are the first {self.limit}; --limit 0 lists all")
+
+    def _keep_first(self) -> None:
+        if self.state == "succeeded":
+            self.jobs.sort(key=newest_first)
+        elif not self.name:
+            # A job in a dead-letter queue is found through both of its queues.
+            distinct = {job.id: job for job in self.jobs}
+            self.jobs = sorted(
+                distinct.values(), key=lambda job: job.state not in {"dead", "retrying"}
+            )
+        if self.limit is not None and len(self.jobs) > self.limit:
+            self.has_more = True
+            del self.jobs[self.limit :]
+
+    @property
+    def _foreign_max(self) -> float:
+        return math.inf if self.name or self.limit is None else FOREIGN_MAX
+
+    async def _add_held(self, scan: JobScan, queue: QueueStats) -> set[str]:
+        """Return the tasks that were seen."""
+        if not self.name and not may_hold_messages(queue):
+            return set()
+        selection = Selection(queue.name, self.task, (self.state,) if self.state else STATES)
+        listing = Listing(foreign_max=self._foreign_max)
+        await scan.fill(
+            listing, await scan.legs(queue.name, selection.states), selection, self.limit
+        )
+        self._check_readable(queue.name, readable=listing.examined, unreadable=listing.unreadable)
+        self.jobs += listing.jobs
+        if listing.next is not None and listing.seen_tasks:
+            self.has_more = True
+        elif listing.next is not None:
+            self._warn_of_foreign(queue.name)
+        return listing.seen_tasks
+
+    async def _add_successes(self, scan: JobScan, queue: QueueStats) -> set[str]:
+        """Return the tasks that were seen."""
+        if not self.name and not may_have_successes(queue):
+            return set()
+        search = SuccessSearch(scan, queue.name, self.task)
+        found = SuccessList(search, self.limit)
+        messages_max = math.inf if self.limit is None else SEARCHED_MAX
+        await found.fill(messages_max, min(messages_max, self._foreign_max))
+        readable = search.examined - search.unreadable
+        self._check_readable(queue.name, readable=readable, unreadable=search.unreadable)
+        self.jobs += found.jobs
+        self.has_more |= found.is_full and found.next_ends is not None
+        if self.name or search.seen_tasks or not search.examined:
+            self.searched.append(found)
+        elif not search.is_complete:
+            self._warn_of_foreign(queue.name)
+        if search.unknown:
+            self.warnings.append(
+                f"{queue.name} does not know the outcome of {search.unknown} of its jobs"
+            )
+        return search.seen_tasks
+
+    def _warn_of_foreign(self, queue: str) -> None:
+        self.warnings.append(
+            f"left out {queue} after {FOREIGN_MAX:,} messages that are no jobs; name it to search further"
+        )
+
+    def _check_readable(self, queue: str, *, readable: int, unreadable: int) -> None:
+        """Raises: AccessDenied."""
+        if unreadable and not readable:
+            raise AccessDenied(
+                "no message can be decrypted or decoded; give the queue's key with encryption_keys"
+            )
+        if unreadable:
+            self.warnings.append(
+                f"{unreadable} of the messages cannot be decrypted or decoded in {queue}"
+            )
+
+
+def _print_reach(found: SuccessList, *, as_json: bool) -> None:
+    """Say how far back the search went. With JSON, standard output has only jobs."""
+    queue = found.search.queue
+    is_complete = found.next_ends is None
+    text = f"{queue}: the log holds no finished jobs"
+    if found.since is not None:
+        rest = "the log holds no older ones" if is_complete else "--limit 0 searches the whole log"
+        text = f"{queue}: searched the finished jobs enqueued since {iso(found.since)}; {rest}"
+    if as_json:
+        fields = {"note": text, "queue": queue, "since": found.since, "is_complete": is_complete}
+        sys.stderr.write(json.dumps(fields) + "\n")
+    else:
+        print_text(text)
+
+
+def _print_jobs(jobs: list[SeenJob]) -> None:
+    """Not a table, which would fold the ids on a terminal so that they cannot be copied."""
+    for job in jobs:
+        parts = [
+            str(job.id),
+            f"{job.state:9}",
+            f"{job.call.task}({shortened(arguments_text(job.call))})",
+        ]
+        if job.due:
+            parts.append(f"due {iso(job.due)}")
+        if job.state == "succeeded":
+            parts.append(f"enqueued {iso(job.enqueued_at)}")
+        if job.state in {"dead", "retrying"}:
+            parts.append(shortened(": ".join(filter(None, (job.cause, job.detail.error)))))
+        print_text("  ".join(parts))

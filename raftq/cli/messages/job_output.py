@@ -1,0 +1,52 @@
+"""The texts and the JSON that the commands of `raftq job` share."""
+
+import json
+from typing import Any, Final
+
+from raftq.calls.seen import (
+    SeenJob,
+    argument_names,
+    value_text,
+)
+from raftq.cli.framework.output import plain
+
+_CELL_LENGTH: Final = 100
+
+
+def shortened(text: str) -> str:
+    return text if len(text) <= _CELL_LENGTH else f"{text[:_CELL_LENGTH]}..."
+
+
+def no_worker_text(queue: str) -> str:
+    return f"the queue {queue} has no worker, so none of its jobs runs"
+
+
+def job_map(job: SeenJob) -> dict[str, Any]:
+    return {
+        "id": str(job.id),
+        "call_id": job.call_id,
+        **job.place._asdict(),
+        "task": job.call.task,
+        "args": strict_json(job.call.args),
+        "kwargs": strict_json(job.call.kwargs),
+        "argument_names": argument_names(job.call),
+        "state": job.state,
+        "message_state": job.detail.state,
+        "reason": job.detail.reason,
+        "cause": job.cause,
+        "error": job.detail.error,
+        "failures": job.detail.failures,
+        "delivery_count": job.detail.delivery_count,
+        "sent_at": job.held.message.timestamp,
+        "enqueued_at": job.enqueued_at,
+        "due": job.due,
+        "dead_letter_queue": job.dead_letter_queue,
+    }
+
+
+def strict_json(value: object) -> Any:
+    """NaN and the infinities become text, because they are not JSON."""
+    try:
+        return plain(json.loads(json.dumps(value), parse_constant=str))
+    except (ValueError, RecursionError):
+        return value_text(value)

@@ -1,0 +1,147 @@
+"""`raftq job show`."""
+
+from dataclasses import asdict
+from typing import Annotated, Any, Final
+
+import typer
+
+from raftq.calls.finding import Story
+from raftq.calls.resolving import find_job
+from raftq.calls.seen import (
+    argument_names,
+    arguments_text,
+    labeled_arguments,
+    value_text,
+)
+from raftq.calls.situation import Situation, read_situation
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    JsonOption,
+    ServerOptions,
+)
+from raftq.cli.framework.output import iso, print_json, print_text, print_warning
+from raftq.cli.framework.tables import print_table
+from raftq.cli.messages.job_options import (
+    QueueOption,
+)
+from raftq.cli.messages.job_output import job_map, shortened, strict_json
+from raftq.client.client import AsyncClient
+
+_SAME_TIME_SECONDS: Final = 5
+"""The sender's time is shown if it is earlier than the cluster's by more, as after a restore."""
+
+
+def show(
+    job_id: Annotated[
+        str,
+        typer.Argument(
+            metavar="ID",
+            help="The id of a job or of a Django task's result. With --queue, any name of a message.",
+        ),
+    ],
+    queue: QueueOption = None,
+    servers: ServerOptions = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Show a job's task, arguments, state, progress and attempts, and its result or traceback if one is stored.
+
+    ```
+    raftq job show default:0:17:9f3c2a71d0b84e65a1c7f02e6b5d4398
+    raftq job show 0/17 --queue default --json
+    ```
+    """
+
+    async def read(client: AsyncClient) -> tuple[Story, Situation]:
+        story = await find_job(client, job_id, queue)
+        return story, await read_situation(client, story)
+
+    story, situation = with_client(servers, read)
+    if as_json:
+        print_json(_story_map(story, situation))
+    else:
+        _print_story(story, situation)
+    for problem in situation.problems:
+        print_warning(problem, as_json=as_json)
+
+
+def _named_arguments(story: Story) -> dict[str, str]:
+    if story.call is None or not argument_names(story.call):
+        return {}
+    return {
+        f"  {name}": shortened(value_text(value)) for name, value in labeled_arguments(story.call)
+    }
+
+
+def _print_story(story: Story, situation: Situation) -> None:
+    job, record = story.seen, story.record
+    fields: dict[str, object] = {
+        "id": story.id,
+        "task": story.task,
+        "arguments": story.call and f"({arguments_text(story.call)})",
+        **_named_arguments(story),
+        "state": f"{story.state} ({job.cause})" if job and job.cause else story.state,
+        "queue": story.queue + (", which has no worker" if situation.lacks_worker else ""),
+    }
+    if situation.is_abort_pending:
+        fields["state"] = f"{story.state} (abort requested, still {story.state})"
+    fields["progress"] = situation.progress_text
+    if situation.progress is not None and situation.progress.cursor is not None:
+        fields["cursor"] = value_text(situation.progress.cursor)
+    if job is not None:
+        fields["dead-letter queue"] = job.dead_letter_queue
+        sent_at = job.held.message.timestamp
+        if 0 < sent_at < job.enqueued_at - _SAME_TIME_SECONDS:
+            fields["sent"] = iso(sent_at)
+        fields["enqueued"] = iso(job.enqueued_at)
+        if job.state == "retrying":
+            fields["next attempt"] = (
+                f"due {iso(job.due)}" if job.due else "as soon as a worker takes it"
+            )
+        else:
+            fields["due"] = job.due and iso(job.due)
+        fields["failures"] = job.detail.failures
+    fields["last error"] = story.error
+    fields["failed at"] = situation.location
+    if record is not None and record.has_result:
+        fields["result"] = value_text(record.result)
+    for name, value in fields.items():
+        if value:
+            print_text(f"{name}: {value}")
+    if job is not None and job.detail.attempts:
+        print_text("")
+        rows = [
+            (number, iso(each.handed_out_at), outcome, each.error)
+            for number, outcome, each in job.numbered_attempts()
+        ]
+        print_table(("attempt", "started", "outcome", "error"), rows)
+    elif job is not None and story.state in {"succeeded", "dead"}:
+        queue, partition, offset = job.place
+        print_text(f"attempts: see `raftq queue history {queue} {partition}/{offset}`")
+    if record is not None and record.trace:
+        print_text("")
+        for line in record.trace.rstrip().split("\n"):
+            print_text(f"  {line}")
+
+
+def _story_map(story: Story, situation: Situation) -> dict[str, Any]:
+    job, call, record = story.seen, story.call, story.record
+    shown = job_map(job) if job else {}
+    shown |= {
+        "id": story.id,
+        "queue": story.queue,
+        "task": story.task,
+        "args": call and strict_json(call.args),
+        "kwargs": call and strict_json(call.kwargs),
+        "state": story.state,
+        "error": story.error,
+        "error_location": situation.location,
+        "lacks_worker": situation.lacks_worker,
+        "progress": situation.progress and strict_json(asdict(situation.progress)),
+        "abort_requested": situation.is_abort_pending,
+        "attempts": [asdict(each) for each in job.detail.attempts] if job else [],
+        "traceback": record.trace if record else "",
+    }
+    if record is not None and record.has_result:
+        shown["result"] = strict_json(record.result)
+    return shown

@@ -1,0 +1,84 @@
+"""The list of a queue's or a task's jobs."""
+
+import asyncio
+import re
+from contextlib import suppress
+from typing import Final
+
+from raftq.calls.job_queues import lacks_worker
+from raftq.calls.scan import Cursor, JobScan, Listing, Selection
+from raftq.calls.seen import LISTED_STATES, STATES
+from raftq.calls.situation import read_activity
+from raftq.calls.successes import SuccessList, SuccessSearch
+from raftq.client.browse import PAGE_BYTES
+from raftq.errors import InvalidArgument
+from raftq.gateway.ui.forms import integer
+from raftq.gateway.ui.job_actions import outcome_of
+from raftq.gateway.ui.job_lookup import selection_of
+from raftq.gateway.ui.visit import Context, Params, Visit
+
+JOBS_PER_PAGE: Final = 50
+_LIST_SECONDS: Final = 3.0
+_OFFSETS: Final = re.compile(r"[0-9]{1,19}(\.[0-9]{1,19})*")
+
+
+async def listing(visit: Visit, params: Params) -> Context:
+    state = params.get("state") or None
+    selection = selection_of(params, LISTED_STATES if state else STATES)
+    visit.require("receive", selection.queue)
+    [stats] = await visit.client.queue_stats(selection.queue)
+    scan = JobScan(visit.client)
+    read = _successes if state == "succeeded" else _held_jobs
+    found = await read(scan, selection, params)
+    return outcome_of(params) | {
+        **found,
+        "queue_name": selection.queue,
+        "task": selection.task,
+        "state": state,
+        "states": LISTED_STATES,
+        "hidden": scan.denied,
+        "without_worker": [stats.name] if lacks_worker(stats) else [],
+    }
+
+
+async def _held_jobs(scan: JobScan, selection: Selection, params: Params) -> Context:
+    legs = await scan.legs(selection.queue, selection.states)
+    start = Cursor(integer(params, "leg") or 0, integer(params, "offset") or 0)
+    found = Listing(start, max_bytes=PAGE_BYTES)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_LIST_SECONDS):
+            await scan.fill(found, legs, selection, JOBS_PER_PAGE)
+    running = [job for job in found.jobs if job.state == "running"]
+    activity = await read_activity(scan.client, selection.queue, running)
+    return {
+        "found": found.jobs,
+        "activity": {job.id: each for job, each in zip(running, activity, strict=True)},
+        "search": found,
+        "next_page": found.next and found.next._asdict(),
+        "is_first": not any(start),
+        "is_full": found.is_full(JOBS_PER_PAGE),
+    }
+
+
+async def _successes(scan: JobScan, selection: Selection, params: Params) -> Context:
+    """The parameter `below` has an offset for each partition."""
+    below = params.get("below", "")
+    if below and not _OFFSETS.fullmatch(below):
+        raise InvalidArgument("below is a list of offsets, such as 17.40")
+    ends = dict(enumerate(map(int, below.split(".")))) if below else {}
+    found = SuccessList(SuccessSearch(scan, selection.queue, selection.task, ends), JOBS_PER_PAGE)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_LIST_SECONDS):
+            await found.fill()
+    next_page = None
+    if (next_ends := found.next_ends) is not None:
+        next_page = {"below": ".".join(str(offset) for _, offset in sorted(next_ends.items()))}
+    return {
+        "found": found.jobs,
+        "search": found.search,
+        "activity": {},
+        "since": found.since,
+        "next_page": next_page,
+        "is_first": not below,
+        "is_full": found.is_full,
+    }
