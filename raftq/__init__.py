@@ -12,6 +12,7 @@ from raftq.version import VERSION as __version__  # noqa: N811 - the name that P
 if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
 
+    from raftq.client.administration.filter_changes import SubscriptionUpdate
     from raftq.client.administration.stats import QueueStats, SubscriptionStats
     from raftq.client.administration.users import AccessKey, Quota, SigningKey, Token
     from raftq.client.api import QueueClient, QueueConsumer, QueueProducer
@@ -191,6 +192,7 @@ __all__ = [
     "StorageFull",
     "SubscriptionCounts",
     "SubscriptionStats",
+    "SubscriptionUpdate",
     "Throttled",
     "Timeout",
     "TlsError",
@@ -206,6 +208,7 @@ __all__ = [
 ]
 
 _MODULES = {
+    "client.administration.filter_changes": "SubscriptionUpdate",
     "client.administration.stats": "QueueStats SubscriptionStats",
     "client.administration.users": "AccessKey Quota SigningKey Token",
     "client.api": "QueueClient QueueConsumer QueueProducer",

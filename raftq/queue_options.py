@@ -38,15 +38,24 @@ class SubscriptionSpec(NamedTuple):
     """It is deleted after this long without use; 0 is never."""
     filter: str = ""
     """The canonical text of its filter; "" is none."""
+    revision: int = 0
+    """It rises with each change of the filter (`raftq.filter_revisions`)."""
+    former_filters: tuple[int, ...] = ()
+    """The hashes of the filters that it has had before, oldest first."""
 
     @classmethod
     def of_row(cls, row: Sequence[Any]) -> "SubscriptionSpec":
         """The reverse of `row`."""
-        return cls(*row)
+        spec = cls(*row)
+        return spec._replace(former_filters=tuple(spec.former_filters))
 
     def row(self) -> tuple[Any, ...]:
-        """The form to store or send. Without a filter it has the two fields that every release reads."""
-        return tuple(self) if self.filter else (self.name, self.expires_us)
+        """The form to store or send. It leaves out the unused fields, which earlier releases cannot read."""
+        if self.revision:
+            return tuple(self)
+        if self.filter:
+            return (self.name, self.expires_us, self.filter)
+        return (self.name, self.expires_us)
 
 
 class Values(NamedTuple):

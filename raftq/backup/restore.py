@@ -173,13 +173,17 @@ async def restore(
     return result
 
 
-async def _check_filters(client: AsyncClient, filtered: set[str]) -> None:
+async def _check_filters(client: AsyncClient, filtered: dict[str, levels.Rule]) -> None:
     """Refuse queues with filters below their level. Their import would, but only after all queues exist."""
-    if filtered and not levels.FILTERS.at((await client.status())["feature_level"] or 0):
-        raise UnsupportedVersion(
-            f"queue {min(filtered)!r} cannot be restored here, because {levels.FILTERS.requirement}; "
-            "upgrade the cluster, or restore only other queues"
-        )
+    if not filtered:
+        return
+    level = (await client.status())["feature_level"] or 0
+    for name, rule in sorted(filtered.items()):
+        if not rule.at(level):
+            raise UnsupportedVersion(
+                f"queue {name!r} cannot be restored here, because {rule.requirement}; "
+                "upgrade the cluster, or restore only other queues"
+            )
 
 
 def _lacks_only_letters(manifest: Manifest, queue: SavedQueue) -> bool:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
+from raftq import levels
 from raftq.backup.cluster import Progress, no_progress
 from raftq.backup.manifest import Manifest, Piece, SavedPartition, SavedQueue
 from raftq.backup.repository import Repository
@@ -34,8 +35,8 @@ _Key = tuple[int, int]
 class Verified:
     """What a restore learns from the states while it verifies them."""
 
-    filtered: set[str] = field(default_factory=set)
-    """The queues that have had a subscription with a filter."""
+    filtered: dict[str, levels.Rule] = field(default_factory=dict)
+    """The queues that have had a subscription with a filter, and the rule that each needs for that."""
     delayed: dict[_Key, int] = field(default_factory=dict)
     """The number of messages that wait for a due time."""
     states: dict[_Key, Export] = field(default_factory=dict)
@@ -90,8 +91,10 @@ async def verify_queues(
 
     def note(queue: SavedQueue, state: Export) -> None:
         key = (queue.id, state.partition.number)
-        if state.partition.has_filtered:
-            found.filtered.add(queue.name)
+        if state.partition.has_changed_filter:
+            found.filtered[queue.name] = levels.FILTER_CHANGES
+        elif state.partition.has_filtered:
+            found.filtered.setdefault(queue.name, levels.FILTERS)
         found.delayed[key] = backups.delayed_messages(state.partition)
         if key in kept:
             found.states[key] = state

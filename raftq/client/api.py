@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Protocol, Self, TypedDict, Unpack
 
 from raftq.batch import Headers
+from raftq.client.administration.filter_changes import SubscriptionUpdate
 from raftq.client.consuming.leases import Lease, LeaseResult
 from raftq.client.encryption import Keys
 from raftq.client.message import BaseMessage, Message_co
@@ -221,6 +222,15 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
     async def purge_dead(self, name: str, *, subscription: str = ...) -> int: ...
     async def purge_leases(self, queue: str, *, subscription: str = ...) -> int: ...
     async def unsubscribe(self, name: str, subscription: str) -> None: ...
+
+    async def update_subscription(
+        self,
+        name: str,
+        subscription: str,
+        *,
+        filter: Filter,  # noqa: A002
+        dry_run: bool = ...,
+    ) -> SubscriptionUpdate: ...
 
     async def subscribe(
         self,

@@ -12,6 +12,7 @@ from typing import Final, Generic, Literal, Self, Unpack
 
 from raftq.batch import Headers
 from raftq.client import tracing
+from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.administration.queues import Administration
 from raftq.client.administration.users import UserAdministration
 from raftq.client.api import Messages
@@ -470,7 +471,7 @@ class BaseClient(
             queue: The name of the queue.
             subscription: The subscription to consume; it is created if missing.
             filter: The filter to create it with, as in `subscribe`. Opening the consumer raises
-                `InvalidArgument` if the subscription exists without this filter.
+                `InvalidArgument` if the subscription exists and has never had this filter.
             prefetch: The most unacknowledged messages, 0 to 10,000. None fetches about a quarter
                 second of work ahead, up to 1,000 messages. On a queue that is fair or has delivery
                 limits, next to nothing is fetched ahead, whatever this allows.
@@ -494,7 +495,8 @@ class BaseClient(
             receiver, info = await self._receiver(queue, subscription, settler, refresh=True)
             if wanted is not None:
                 await self.subscribe(queue, subscription, filter=wanted)
-                receiver.expected_filter = ExpectedFilter(encode_filter(wanted))
+                ask = partial(changed_filter, self._router, queue, subscription)
+                receiver.expected_filter = ExpectedFilter(encode_filter(wanted), ask)
             return receiver, info
 
         consumer = Consumer(

@@ -14,6 +14,7 @@ from raftq.client.administration.existing import (
     differences,
     log_differences,
 )
+from raftq.client.administration.filter_changes import SubscriptionUpdate
 from raftq.client.administration.unread import check_read
 from raftq.client.compat.pickles import added_fields
 from raftq.client.options import QueueOptions, Start, read_queue_options
@@ -490,6 +491,20 @@ class QueueAdministration:
 
         layout = await self._settled_layout(name)
         await self._subscriptions.create(name, subscription, layout, subscribe_part)
+
+    async def update_subscription(
+        self,
+        name: str,
+        subscription: str,
+        *,
+        filter: Filter,  # noqa: A002, ARG002
+        dry_run: bool = False,  # noqa: ARG002
+    ) -> SubscriptionUpdate:
+        """Raise `InvalidArgument`, because a federated queue has no filters."""
+        raise InvalidArgument(
+            f"subscription {subscription!r} of queue {name!r} has no filter to change, because a "
+            "federated queue cannot have one; use a queue in one cluster"
+        )
 
     async def unsubscribe(self, name: str, subscription: str) -> None:
         """Remove a subscription from every part."""

@@ -72,6 +72,7 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     71 SET_ERASURE         [6] set the period within which dead messages must leave the group's files
     72 SUBSCRIBE_FILTERED  [7] SUBSCRIBE at the latest offset, for only the messages whose headers match
     73 CANCEL_FILTERED     [7] CANCEL_READY that says which subscriptions have filtered its messages
+    74 SET_FILTER          [8] replace a subscription's filter, from the next message on
     75 WAKE                [8] make chosen scheduled messages or retries ready now
 
 Rules

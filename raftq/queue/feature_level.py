@@ -6,6 +6,7 @@ ACTIVATE_LEVEL raises it. A decision that differs between levels tests `state.ha
 
 from raftq import levels
 from raftq.errors import UnsupportedVersion
+from raftq.filter_revisions import rule_of_filters
 from raftq.machine import Applied, Meta
 from raftq.queue.commands import layout
 from raftq.queue.commands.activate import ActivateLevel, encode_activate_level
@@ -59,10 +60,12 @@ def concerns_expiry(header: bytes) -> bool:
     return any(spec.expires_us for spec in _created(header))
 
 
-def concerns_filters(header: bytes) -> bool:
-    """Whether the command creates a subscription with a filter. Raises: RaftqError."""
+def filter_rule(header: bytes) -> levels.Rule | None:
+    """The rule that the command needs if it gives a subscription a filter. Raises: RaftqError."""
+    if header[0] == layout.SET_FILTER:
+        return levels.FILTER_CHANGES
     kinds = {layout.SUBSCRIBE_FILTERED, layout.ADD_PARTITION, layout.RESTART_PARTITION}
-    return header[0] in kinds and any(spec.filter for spec in _created(header))
+    return rule_of_filters(_created(header)) if header[0] in kinds else None
 
 
 def _created(header: bytes) -> tuple[SubscriptionSpec, ...]:

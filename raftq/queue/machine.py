@@ -29,6 +29,7 @@ from raftq.queue.administration import (
     cancelling,
     cleanup,
     compat,
+    filter_changes,
     operations,
     queries,
     reconfigure,
@@ -122,6 +123,7 @@ _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
     layout.REMOVE_MESSAGES: removal.remove_messages,
     layout.FORGET_KEYS: removal.forget_keys,
     layout.SET_ERASURE: removal.set_erasure,
+    layout.SET_FILTER: filter_changes.set_filter,
     layout.WAKE: waking.wake,
 }
 """Commands that are safe to retry as they are. DELIVER deduplicates per taker, and admission deduplicates COMMIT."""

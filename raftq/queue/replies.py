@@ -190,6 +190,10 @@ class Purged(NamedTuple):
     count: int  # type: ignore[assignment]  # As in Published.
 
 
+class FilterSet(NamedTuple):
+    """The subscription has the filter."""
+
+
 class HoldSet(NamedTuple):
     """The hold is set or removed."""
 

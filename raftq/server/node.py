@@ -125,8 +125,10 @@ from raftq.server.standby.partitions import StandbyPartitions
 from raftq.server.standby.skipped import SkippedOffsets
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import NodeStats
+from raftq.server.subscriptions import filter_changes
 from raftq.server.subscriptions.coordinator import SubscriptionCoordinator
 from raftq.server.subscriptions.copies import SubscriptionCopies
+from raftq.server.subscriptions.filter_upkeep import FilterUpkeep
 
 _log = logger("raftq.server")
 
@@ -147,6 +149,7 @@ _HANDLER_MODULES = (
     originals,
     sessions,
     standby_queues,
+    filter_changes,
     waking,
 )
 """Their handlers are plain functions, which need only their call."""
@@ -256,6 +259,7 @@ class Node:
         add(SubscriptionCopies(upkeep.is_idle))
         add(group_operations.GroupProposals())
         add(SubscriptionCoordinator(upkeep.renew))
+        FilterUpkeep(context, calls)
         add(GuestOperations(relay, upkeep))
         leases = add(LeaseOperations(context, stats, relay, upkeep))
         receives = self.receive_handler.dispatcher

@@ -18,6 +18,7 @@ from raftq.client.administration.existing import (
     differences,
     log_differences,
 )
+from raftq.client.administration.filter_changes import SubscriptionUpdate, update_filter
 from raftq.client.administration.message_status import StatusLookup
 from raftq.client.administration.positions import locate, read_references
 from raftq.client.administration.stats import (
@@ -27,7 +28,11 @@ from raftq.client.administration.stats import (
     with_dead_letter_depth,
     with_dead_letter_links,
 )
-from raftq.client.administration.subscribing import subscribe_request, warn_of_mistaken_patterns
+from raftq.client.administration.subscribing import (
+    subscribe_request,
+    warn_of_mistaken_patterns,
+    warn_of_newer_filter,
+)
 from raftq.client.administration.unread import check_read
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
@@ -559,7 +564,7 @@ class Administration:
                 It allows no other `start` than "latest", and no `expires_after`.
 
         Raises:
-            InvalidArgument: An argument is invalid, or the subscription exists without this filter.
+            InvalidArgument: An argument is invalid, or the subscription exists and has never had this filter.
             UnsupportedVersion: It has a filter, and the cluster is below feature level 7.
             QueueNotFound: The queue does not exist.
             NoQuorum: The subscription is new, and one of the queue's groups is down.
@@ -569,14 +574,48 @@ class Administration:
             name, subscription, start=start, expires_after=expires_after, filter=filter, now=now
         )
         try:
-            await self._call(request)
+            reply = await self._call(request)
         except InvalidArgument as error:
             if older_nodes.lacks_field(error, "filter"):
                 raise older_nodes.too_old(levels.FILTERS.requirement) from None
             raise
-        if filter is not None:
+        if newer := reply.get("newer_filter"):
+            warn_of_newer_filter(name, subscription, newer)
+        elif filter is not None:
             warn_of_mistaken_patterns(name, subscription, filter)
             self._router.refresh_soon(name)  # Producers send smaller batches to such a queue.
+
+    async def update_subscription(
+        self,
+        name: str,
+        subscription: str,
+        *,
+        filter: Filter,  # noqa: A002
+        dry_run: bool = False,
+    ) -> SubscriptionUpdate:
+        """Replace the filter of a subscription, from the next message on.
+
+        Its backlog, dead letters, grants and order stay. Consumers that declare a former filter continue,
+        and get what the new one matches. Those of raftq 0.7.0 would stop, so upgrade them first.
+        It needs the manage permission, and raises the logs of the queue's groups to feature level 8.
+
+        Args:
+            name: The name of the queue.
+            subscription: The name of a subscription that has a filter.
+            filter: The whole new filter, as in `subscribe`.
+            dry_run: Only check the change, and report what it would do.
+
+        Raises:
+            InvalidArgument: The filter is invalid or too large, or the subscription is missing or has no filter.
+            UnsupportedVersion: The cluster is below feature level 8.
+            QueueNotFound: The queue does not exist.
+            NoQuorum: One of the queue's groups is down.
+        """
+        update = await update_filter(
+            self._router, self._seconds, name, subscription, filter, dry_run=dry_run
+        )
+        warn_of_mistaken_patterns(name, subscription, filter)
+        return update
 
     async def unsubscribe(self, name: str, subscription: str) -> None:
         """Delete a subscription with its unsettled messages. Other subscriptions keep theirs.

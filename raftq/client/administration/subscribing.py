@@ -6,7 +6,7 @@ from raftq.client.filter_text import mistaken_patterns
 from raftq.client.options import Start, duration_us, read_start
 from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument
-from raftq.filters import Filter, encode_filter
+from raftq.filters import Filter, describe_filter, encode_filter
 from raftq.parsing import Duration
 from raftq.wire import operations as ops
 from raftq.wire.control import check_subscription
@@ -46,8 +46,20 @@ def warn_of_mistaken_patterns(queue: str, subscription: str, wanted: Filter) -> 
         _log.warning(
             "the filter of subscription %r of queue %r has %s, where * or # matches only itself: "
             "a wildcard is a whole word between dots, as in order.* for one word or order.# for any "
-            'number. Replace the subscription, or write {"exact": "TEXT"} if you mean that text',
+            "number. Correct it with `raftq queue update-subscription`, "
+            'or write {"exact": "TEXT"} if you mean that text',
             subscription,
             queue,
             ", ".join(map(repr, mistaken)),
         )
+
+
+def warn_of_newer_filter(queue: str, subscription: str, text: str) -> None:
+    """Log that a program has declared a former filter. It may get messages that it does not expect."""
+    _log.warning(
+        "the filter of subscription %r of queue %r was changed to %.200s, and stays so; "
+        "declare that one, or change it back with `raftq queue update-subscription`",
+        subscription,
+        queue,
+        describe_filter(text),
+    )

@@ -159,6 +159,7 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
     message_status = blocking(AsyncClient.message_status)
     purge_queue = blocking(AsyncClient.purge_queue)
     subscribe = blocking(AsyncClient.subscribe)
+    update_subscription = blocking(AsyncClient.update_subscription)
     unsubscribe = blocking(AsyncClient.unsubscribe)
     cursors = blocking(AsyncClient.cursors)
     drop_cursor = blocking(AsyncClient.drop_cursor)

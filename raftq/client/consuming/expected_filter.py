@@ -1,34 +1,60 @@
-"""Keeps a consumer with a filter from getting messages that do not match it.
+"""Keeps a consumer with a filter from getting the messages of a subscription that has never had it.
 
 A receive names only its subscription. Between two receives, somebody can delete that and create it again
 with another filter or none, and no node can tell that the consumer expects the former one.
+
+After `update_subscription`, messages that do not match are in order: new ones for a consumer with the former
+filter, and the backlog for one with the new filter. So a mismatch makes the consumer ask which has happened.
 """
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
 from raftq.client.message import BaseMessage
 from raftq.errors import InvalidArgument, ProtocolError
+from raftq.filter_revisions import filter_hash
 from raftq.filters import Matcher
+from raftq.wire import operations as ops
+
+ChangedFilter = Callable[[int, float], Awaitable[ops.PartitionFilter | None]]
+"""Takes a partition and a timeout. Returns the subscription's filter there, if it has ever been changed."""
 
 
 class ExpectedFilter:
-    """The filter that a consumer has declared, given as canonical text."""
+    """The filter that a consumer has declared, given as canonical text, and its latest known successor."""
 
-    def __init__(self, text: str) -> None:
-        self._matcher = Matcher([text])
+    def __init__(self, text: str, changed_filter: ChangedFilter) -> None:
+        self._declared = text
+        self._changed_filter = changed_filter
+        self._expect([text])
+
+    def _expect(self, texts: list[str]) -> None:
+        self._texts = texts
+        self._matcher = Matcher(texts)
         self._names = self._matcher.names_read()
 
-    def refusal(self, messages: Iterable[BaseMessage]) -> InvalidArgument | None:
-        """Return the error that ends the consumer, unless every message matches."""
+    async def check(self, messages: Iterable[BaseMessage], seconds: float) -> None:
+        """Raises: InvalidArgument, which ends the consumer; another RaftqError if the cluster cannot be asked."""
         matched: set[object] = set()
-        for message in messages:
-            if not self._matches(message, matched):
-                target = message.source.target
-                return InvalidArgument(
-                    f"subscription {target.subscription!r} of queue {target.queue!r} was created "
-                    "again without this consumer's filter; unsubscribe it, or change the consumer"
-                )
-        return None
+        unexpected = next((each for each in messages if not self._matches(each, matched)), None)
+        if unexpected is None:
+            return
+        # A change reaches partition 0 first, so that may be the only one to know a new filter.
+        for partition in dict.fromkeys((unexpected.partition, 0)):
+            found = await self._changed_filter(partition, seconds)
+            if found is not None and self._is_related(found):
+                if found["filter"] not in self._texts:
+                    self._expect([self._declared, found["filter"]])
+                return
+        target = unexpected.source.target
+        raise InvalidArgument(
+            f"subscription {target.subscription!r} of queue {target.queue!r} was created again "
+            "without this consumer's filter; change the consumer, or see `raftq queue update-subscription`"
+        )
+
+    def _is_related(self, found: ops.PartitionFilter) -> bool:
+        return any(
+            text == found["filter"] or filter_hash(text) in found["former"] for text in self._texts
+        )
 
     def _matches(self, message: BaseMessage, matched: set[object]) -> bool:
         """`matched` collects the header values that have passed, which most messages repeat."""

@@ -556,9 +556,12 @@ class Receiver(Generic[AnyMessage]):
             raise
         for reason, items in unread.items():
             requeue(self._sessions, {target: items}, reason)
-        if self.expected_filter and (refusal := self.expected_filter.refusal(found)):
-            requeue(self._sessions, runs_of(found))
-            raise refusal
+        if self.expected_filter:
+            try:
+                await self.expected_filter.check(found, self._router.allow(GROUP_RETRY_SECONDS))
+            except (RaftqError, asyncio.CancelledError):
+                requeue(self._sessions, runs_of(found))
+                raise
         if found:
             self._bulk_passing.note_own_message()
         if found and self._is_fair:

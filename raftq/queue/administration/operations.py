@@ -28,6 +28,7 @@ from raftq.errors import (
     QueueNotFound,
     UnsupportedVersion,
 )
+from raftq.filter_revisions import rule_of_filters
 from raftq.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, ProducerId
 from raftq.limits import MAX_ACK_RANGES, MAX_CURSORS, MAX_PRODUCERS, MAX_SUBSCRIBE_RANGES
 from raftq.machine import Applied, Meta
@@ -144,9 +145,10 @@ def configure(state: State, meta: Meta, command: Configure) -> Result[Configured
 
 
 def _filters_unsupported(state: State, command: Configure) -> UnsupportedVersion | None:
-    if state.has(levels.FILTERS) or not any(spec.filter for spec in command.subscriptions):
+    rule = rule_of_filters(command.subscriptions)
+    if rule is None or state.has(rule):
         return None
-    return UnsupportedVersion(f"{levels.FILTERS.requirement}; upgrade every node")
+    return UnsupportedVersion(f"{rule.requirement}; upgrade every node")
 
 
 def restart_partition(state: State, meta: Meta, command: RestartPartition) -> Result[Configured]:

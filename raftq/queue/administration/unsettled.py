@@ -130,7 +130,7 @@ def _subscription_rows(partition: Partition, start: int) -> list[list[Any]]:
     """
     rows = []
     for subscription in partition.subscriptions.values():
-        spec = subscription.spec
+        spec = subscription.spec._replace(revision=0)  # Release 0.7.0 cannot read a row with one.
         if start > partition.next_offset:
             spec = spec._replace(filter="")
         rows.append([subscription.lowest_needed(), *spec.row()])

@@ -259,8 +259,7 @@ def encode_add_partition(
         layout.CONFIGURE_STRUCT, layout.ADD_PARTITION, FORMAT_VERSION, 0, queue, partition, version
     )
     settings = {
-        spec.name: [spec.expires_us, spec.filter] if spec.filter else spec.expires_us
-        for spec in subscriptions
+        spec.name: spec.row()[1:] if spec.filter else spec.expires_us for spec in subscriptions
     }
     return head + msgspec.json.encode([config.to_map(), settings])
 

@@ -36,7 +36,8 @@ All little-endian. Every header begins with its kind and the format version. PUB
     CONFIGURE      kind, version, sealed u8, zero | queue u32 | partition u32 | config version u64 | map
       the map is one flat JSON object: configurations are rare, and JSON is easy to inspect
     ADD_PARTITION  as CONFIGURE, with the JSON array [map, {subscription: expires after}]
-      a filtered subscription has [0, canonical text] in place of its expiry
+      a filtered subscription has [0, canonical text] in place of its expiry,
+      and once its filter has changed [0, canonical text, revision, hashes of former filters]
     RESTART_PARTITION  kind, version, two zeros | generation u32 | an ADD_PARTITION
     DROP           kind, version, flags u8 (1 force, 2 forward), zero | queue u32 | partition u32
     ATTACH         kind, version, two zeros | attachment u32 | session u64 | last delivery seen u64
@@ -73,6 +74,9 @@ All little-endian. Every header begins with its kind and the format version. PUB
     FORGET_KEYS    kind, version, two zeros | count u32 | queue u32 | partition u32 | arrival u32
                    | count x (key hash u64 | version u64)
     SET_ERASURE    kind, version, six zeros | period in microseconds u64
+    SET_FILTER     kind, version, checks limits u8, count u8 | queue u32 | partition u32 | expected start u64
+                   | expected revision u64 | expected filter's hash u32 | revision u64
+                   | count hashes of former filters u32 | subscription (a name) | the filter's canonical text
     WAKE           kind, version, count u16 | queue u32 | partition u32 | delivery count u64
                    | subscription (a name) | count ranges
     FORWARD        kind, version, two zeros | count u32 | queue u32 | partition u32 | to queue u32
@@ -142,6 +146,7 @@ FORGET_KEYS: Final = 70
 SET_ERASURE: Final = 71
 SUBSCRIBE_FILTERED: Final = 72
 CANCEL_FILTERED: Final = 73
+SET_FILTER: Final = 74
 WAKE: Final = 75
 
 NEEDS: Final[dict[int, levels.Rule]] = {
@@ -170,6 +175,7 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     SET_ERASURE: levels.ERASURE,
     SUBSCRIBE_FILTERED: levels.FILTERS,
     CANCEL_FILTERED: levels.FILTERS,
+    SET_FILTER: levels.FILTER_CHANGES,
     WAKE: levels.WAKES,
 }
 """The rule that a kind of command needs, if not `levels.BASE`."""
@@ -223,3 +229,4 @@ FORGET_KEYS_STRUCT: Final = Struct("<BB2xIIII")
 KEY_VERSION_STRUCT: Final = Struct("<QQ")
 SET_ERASURE_STRUCT: Final = Struct("<BB6xQ")
 WAKE_STRUCT: Final = Struct("<BBHIIQ")
+SET_FILTER_STRUCT: Final = Struct("<BBBBIIQQIQ")

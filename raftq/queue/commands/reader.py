@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import starmap
 from struct import Struct
-from typing import Final, Literal
+from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -49,6 +49,7 @@ from raftq.queue.commands.origin import By
 from raftq.queue.commands.packing import OFFSET_MAX, check_end, exactly, read_names, unpacked
 from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.commands.retention import Expire, ReleaseHistory, read_expire, read_release_history
+from raftq.queue.commands.set_filter import SetFilter, read_set_filter
 from raftq.queue.commands.sweep import Sweep, read_sweep
 from raftq.queue.commands.tenant import split_open_as
 from raftq.queue.commands.wake import Wake, read_wake
@@ -76,6 +77,7 @@ Command = (
     | core.Redrive
     | Cancel
     | SetCursor
+    | SetFilter
     | SetHold
     | Sweep
     | Wake
@@ -370,11 +372,20 @@ def _read_configure(header: bytes) -> core.Configure:
     return core.Configure(QueueId(queue), Partition(partition), version, config, bool(sealed))
 
 
+class _Filtered(NamedTuple):
+    """The settings of a filtered subscription in an ADD_PARTITION."""
+
+    expires_us: Literal[0]
+    text: str
+    revision: Annotated[int, msgspec.Meta(ge=1, le=OFFSET_MAX)] = 0
+    former_filters: tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)], ...] = ()
+
+
 def _read_add_partition(header: bytes) -> core.Configure:
     size = layout.CONFIGURE_STRUCT.size
     try:
         config, settings = msgspec.json.decode(
-            header[size:], type=tuple[msgspec.Raw, dict[str, int | tuple[Literal[0], str]]]
+            header[size:], type=tuple[msgspec.Raw, dict[str, int | _Filtered]]
         )
     except (ValueError, RecursionError) as error:
         raise ProtocolError(f"malformed ADD_PARTITION: {error}") from error
@@ -385,11 +396,11 @@ def _read_add_partition(header: bytes) -> core.Configure:
     return command._replace(subscriptions=specs)
 
 
-def _spec(name: str, settings: int | tuple[int, str]) -> SubscriptionSpec:
+def _spec(name: str, settings: int | _Filtered) -> SubscriptionSpec:
     if isinstance(settings, int):
         return SubscriptionSpec(name, settings)
-    expires_us, text = settings
-    return SubscriptionSpec(name, expires_us, _filter_text(text))
+    _filter_text(settings.text)
+    return SubscriptionSpec(name, *settings)
 
 
 def _read_restart_partition(header: bytes) -> RestartPartition:
@@ -494,6 +505,7 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.OPEN_GUEST: read_open_guest,
     layout.SET_HOLD: read_set_hold,
     layout.SET_MISSING_TARGET: read_missing_target,
+    layout.SET_FILTER: read_set_filter,
     layout.WAKE: read_wake,
     layout.SET_LEAD: read_set_lead,
     layout.ACTIVATE_LEVEL: read_activate_level,

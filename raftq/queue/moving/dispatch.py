@@ -30,6 +30,7 @@ from raftq.queue.commands.leases import SettleLeases
 from raftq.queue.commands.move import Move, OpenGuest
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.removal import ForgetKeys, RemoveMessages
+from raftq.queue.commands.set_filter import SetFilter
 from raftq.queue.commands.sweep import Sweep
 from raftq.queue.commands.wake import Wake
 from raftq.queue.effects import Result
@@ -42,7 +43,7 @@ from raftq.queue.structures.chunks import run
 _ON_ONE_PARTITION: Final = (
     Cancel, Claim, Configure, Drop, ForgetKeys, Forward, OpenGuest, OpenProducer, Purge, PurgeDead,
     Redrive, RemoveMessages, SetCursor, SetHold, SetMissingTarget, Subscribe, Sweep, Unsubscribe,
-    Wake,
+    SetFilter, Wake,
 )  # fmt: skip
 SETTLES: Final = (Ack, Extend, Nack, Start)
 """These name any number of partitions, so one in transit must not fail the whole command."""

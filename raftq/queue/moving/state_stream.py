@@ -5,7 +5,8 @@
 The item has the partition and its guest sessions as snapshots store them. The version says which feature
 level a group needs to load it, so that an older release refuses the state instead of dropping part of it:
 
-    4   level 7   the partition has had a subscription with a filter
+    5   level 8   the partition has a subscription whose filter has changed
+    4   level 7   it has had a subscription with a filter
     3   level 6   it has opted in to removal, forgetting or erasure
     2   level 5   it is folded, or has `index_keys`
     1             any other
@@ -26,13 +27,21 @@ from raftq.queue.state.export import Export
 from raftq.queue.state.partition import Partition
 
 _MAGIC: Final = b"rqps"
-_RULES: Final = {1: levels.BASE, 2: levels.KEPT_FILES, 3: levels.REMOVAL, 4: levels.FILTERS}
+_RULES: Final = {
+    1: levels.BASE,
+    2: levels.KEPT_FILES,
+    3: levels.REMOVAL,
+    4: levels.FILTERS,
+    5: levels.FILTER_CHANGES,
+}
 """The rule that each version needs."""
 _KIND: Final = 1
 _CHECKSUM_BYTES: Final = 8
 
 
 def _version_for(partition: Partition) -> int:
+    if partition.has_changed_filter:
+        return 5
     if partition.has_filtered:
         return 4
     if partition.is_opted_in:

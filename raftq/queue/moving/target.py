@@ -183,6 +183,10 @@ def verify(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
 
 def lacks_level(state: State, partition: Partition) -> UnsupportedVersion | None:
     """The refusal of a state that needs a higher feature level. An older replica could not restore it."""
+    if partition.has_changed_filter and not state.has(levels.FILTER_CHANGES):
+        return UnsupportedVersion(
+            f"{levels.FILTER_CHANGES.requirement}; upgrade the target cluster"
+        )
     if partition.has_filtered and not state.has(levels.FILTERS):
         return UnsupportedVersion(f"{levels.FILTERS.requirement}; upgrade the target cluster")
     if partition.is_opted_in and not state.has(levels.REMOVAL):

@@ -72,6 +72,7 @@ from raftq.queue.commands.leases import TakeLeases
 from raftq.queue.commands.move import Move
 from raftq.queue.commands.reader import check, decode
 from raftq.queue.commands.removal import ForgetKeys
+from raftq.queue.commands.set_filter import SetFilter
 from raftq.queue.commands.sweep import Sweep
 from raftq.queue.config import REJECT
 from raftq.queue.consuming.transactions import Transactions
@@ -105,7 +106,7 @@ from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.transit import COPYING
 
 _Key = tuple[int, int]
-_FENCES = (Configure, Drop, Redrive, Subscribe, OpenProducer, SetMissingTarget, Sweep)
+_FENCES = (Configure, Drop, Redrive, Subscribe, OpenProducer, SetFilter, SetMissingTarget, Sweep)
 _NO_INDEX = Index(0)
 
 

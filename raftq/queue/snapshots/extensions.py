@@ -145,6 +145,12 @@ TRANSIT: Final = {
 
 SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
     "filter": attribute("filter", default=""),
+    "filter_revision": attribute("filter_revision"),
+    "filter_since": attribute("filter_since"),
+    "former_filters": SnapshotField(
+        lambda owner: list(owner.former_filters),
+        lambda owner, hashes: setattr(owner, "former_filters", tuple(hashes)),
+    ),
     "filtered_from": attribute("filtered_from"),
     "folded": _ranges("folded"),
     "sweep_at": attribute("sweep_at"),

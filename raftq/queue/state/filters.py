@@ -45,7 +45,7 @@ class Filters:
             self.needs_subscribe = True
 
     def follow(self, subscriptions: Iterable[Subscription]) -> None:
-        """Call it when a subscription is added or removed."""
+        """Call it when a subscription is added or removed, or its filter changes."""
         texts = [each.filter for each in subscriptions]
         self.matcher = BatchMatcher(texts) if any(texts) else None
 

@@ -251,6 +251,11 @@ class Partition:
         """Whether it has ever had a filtered subscription. Its state then needs `levels.FILTERS`."""
         return self.filters is not NO_FILTERS
 
+    @property
+    def has_changed_filter(self) -> bool:
+        """Whether one of its filters has replaced another. Its state then needs `levels.FILTER_CHANGES`."""
+        return any(each.filter_revision for each in self.subscriptions.values())
+
     def own_filters(self) -> Filters:
         """`filters`, for a change. From now on the partition `has_filtered`."""
         if not self.has_filtered:

@@ -52,9 +52,12 @@ class Subscription:
         "discarded_ranges",
         "expires_us",
         "filter",
+        "filter_revision",
+        "filter_since",
         "filtered_from",
         "finished",
         "folded",
+        "former_filters",
         "in_flight",
         "in_flight_messages",
         "lease_requests",
@@ -81,6 +84,10 @@ class Subscription:
         """The subscription is deleted after this long without use; 0 is never."""
         self.filter = ""
         """The canonical text of its filter; "" is none."""
+        self.filter_revision = 0
+        self.former_filters: tuple[int, ...] = ()
+        self.filter_since = 0
+        """The messages below this offset were matched against a former filter."""
         self.filtered_from = 0
         """Below this offset, filtered messages can no longer be told from settled ones."""
         self.used = 0
@@ -125,7 +132,9 @@ class Subscription:
 
     @property
     def spec(self) -> SubscriptionSpec:
-        return SubscriptionSpec(self.name, self.expires_us, self.filter)
+        return SubscriptionSpec(
+            self.name, self.expires_us, self.filter, self.filter_revision, self.former_filters
+        )
 
     @classmethod
     def of(
@@ -134,8 +143,13 @@ class Subscription:
         """A new one with these settings."""
         subscription = cls(queue, spec.name, start, shares=shares)
         subscription.expires_us = spec.expires_us
-        subscription.filter = spec.filter
+        subscription.set_filter(spec)
         return subscription
+
+    def set_filter(self, spec: SubscriptionSpec) -> None:
+        self.filter = spec.filter
+        self.filter_revision = spec.revision
+        self.former_filters = spec.former_filters
 
     @property
     def is_busy(self) -> bool:

@@ -1,7 +1,8 @@
 """Tells filtered messages from acknowledged ones once a subscription has forgotten its old filtered ranges.
 
 Every other outcome keeps its own record. So a finished message without one was acknowledged if its stored
-headers match the filter, and was filtered otherwise. If they cannot be read, its status stays unknown.
+headers match the filter, and was filtered otherwise. Its status stays unknown if they cannot be read, or if
+the filter has changed since.
 """
 
 import asyncio
@@ -44,7 +45,7 @@ async def full_statuses(
 def _is_forgotten(partition: Partition, subscription: Subscription, offset: int) -> bool:
     """Return False where other outcomes have become totals too, so that a match would prove no ack."""
     return (
-        subscription.start <= offset < subscription.filtered_from
+        max(subscription.start, subscription.filter_since) <= offset < subscription.filtered_from
         and partition.line.skip_truncated(offset) == offset
         and not any(subscription.folded.covered(offset, offset + 1))
         and not any(partition.line.removed.covered(offset, offset + 1))

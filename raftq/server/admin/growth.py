@@ -11,6 +11,7 @@
 
 from contextlib import suppress
 
+from raftq.filter_revisions import newest_of_each
 from raftq.ids import METADATA_GROUP, Micros, Partition, QueueId
 from raftq.metadata import Queue
 from raftq.metadata.commands import PartitionsAdded
@@ -62,9 +63,9 @@ class QueueGrowth:
 
 async def _add_partitions(cluster: Calls, queue: Queue, cursors: list[str]) -> None:
     replies = await cluster.gather([ops.GROUP_SUBSCRIPTIONS(**part) for part in by_group(queue)])
-    subscriptions = [
+    subscriptions = newest_of_each(
         SubscriptionSpec.of_row(row) for reply in replies for row in reply["subscriptions"]
-    ]
+    )
     # A node of release 0.2.0 reports no holds.
     targets = dict(pair for reply in replies for pair in reply.get("holds", ()))
     config = QueueConfig.from_map(queue.config)

@@ -68,7 +68,7 @@ async def _removed_offsets(call: ServerCall, fields: ops.GetRemoved) -> ops.Remo
 
 
 @serves(ops.SUBSCRIBE)
-async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Empty:
+async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Subscription:
     queue = call.queue(fields["name"])
     spec = SubscriptionSpec(fields["subscription"], fields.get("expires_after") or 0)
     if filter_text := fields.get("filter"):
@@ -77,7 +77,7 @@ async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Empty:
         require(call.context, levels.FILTERS, call.context.host.identity.level)
     try:
         check_reachable(call.cluster, queue, spec.name)
-        await _create_subscription(call, queue, spec, fields["start"])
+        return await _create_subscription(call, queue, spec, fields["start"])
     except (Busy, NoQuorum, NotLeader):
         # An application declares its subscriptions when it starts, also while a group is down.
         if not await renew_if_complete(call, queue, spec):
@@ -87,7 +87,7 @@ async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Empty:
 
 async def _create_subscription(
     call: ServerCall, queue: Queue, spec: SubscriptionSpec, start: str | int | dict[str, int]
-) -> None:
+) -> ops.Subscription:
     starts: list[Any] = [start] * len(queue.groups)
     if isinstance(start, dict):
         # The first offset may advance before the command applies, so propose "earliest".
@@ -98,7 +98,9 @@ async def _create_subscription(
         _check_start(
             queue, spec.name, start, [row for each in replies for row in each["partitions"]]
         )
-    await change_subscription(call.context, call.cluster, queue.queue, "create", spec, starts)
+    return await change_subscription(
+        call.context, call.cluster, queue.queue, "create", spec, starts
+    )
 
 
 @serves(ops.UNSUBSCRIBE)

@@ -289,7 +289,9 @@ def _refuse_old_tool(call: ServerCall, partitions: list[PartitionState], tool_le
     Raises: UnsupportedVersion.
     """
     for partition in partitions:
-        if partition.has_filtered and not levels.FILTERS.at(tool_level):
+        if partition.has_changed_filter and not levels.FILTER_CHANGES.at(tool_level):
+            features = "changes of a filter"
+        elif partition.has_filtered and not levels.FILTERS.at(tool_level):
             features = levels.FILTERS.subject
         elif partition.is_opted_in and not levels.REMOVAL.at(tool_level):
             features = "keep_last, forget_keys, delete_key or --erase-within"

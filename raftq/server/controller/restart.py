@@ -6,7 +6,7 @@ They open each partition empty, with the subscriptions that the queue has in oth
 
 from typing import Final
 
-from raftq import levels
+from raftq.filter_revisions import newest_of_each, rule_of_filters
 from raftq.ids import GroupId, Partition
 from raftq.limits import SECOND
 from raftq.metadata import MetadataMachine, Queue, ReplicaWork
@@ -54,9 +54,11 @@ class GroupRestarts:
         if is_early and not all(map(found.is_led, others)):
             return None
         level = machine.level
-        if any(spec.filter for specs in found.subscriptions.values() for spec in specs):
+        if rule := rule_of_filters(
+            [spec for specs in found.subscriptions.values() for spec in specs]
+        ):
             # A filter does not raise the metadata log. Below its level, the partition would not open.
-            level = max(level, levels.FILTERS.level)
+            level = max(level, rule.level)
         headers = [encode_activate_level(level)]
         for queue in queues:
             subscriptions = found.subscriptions.get(queue.queue)
@@ -83,7 +85,7 @@ def restart_command(
 ) -> bytes:
     """The command that opens one partition empty."""
     config = QueueConfig.from_map(queue.config)
-    specs = subscriptions or [SubscriptionSpec(DEFAULT_SUBSCRIPTION)]
+    specs = newest_of_each(subscriptions or [SubscriptionSpec(DEFAULT_SUBSCRIPTION)])
     # One version behind, so that the leader applies whatever the queue's state asks for.
     add = encode_add_partition(queue.queue, number, queue.version - 1, config, specs)
     return encode_restart_partition(generation, add)

@@ -6,7 +6,7 @@ from raftq.queue.administration.operations import has_room_to_join, is_refused_a
 from raftq.queue.commands import layout
 from raftq.queue.commands.core import Subscribe
 from raftq.queue.commands.reader import decode
-from raftq.queue.feature_level import concerns_expiry, concerns_filters
+from raftq.queue.feature_level import concerns_expiry, filter_rule
 from raftq.server.routing.executors import require
 from raftq.server.routing.server_call import ServerCall
 
@@ -26,8 +26,8 @@ async def activate_for_command(call: ServerCall, header: bytes) -> None:
     """Raise the group's level if this command calls for it. Raises: UnsupportedVersion, Busy."""
     if not header:
         return  # Admission refuses it.
-    if concerns_filters(header):
-        await _insist_on(call, levels.FILTERS)
+    if rule := filter_rule(header):
+        await _insist_on(call, rule)
     elif concerns_expiry(header):
         # Without this rule each copy of a subscription expires by itself, whatever the others do.
         await activate(call, levels.QUEUE_WIDE_SUBSCRIPTIONS)

@@ -13,13 +13,23 @@ from raftq.queue.commands import Purge, PurgeDead, Redrive, Subscribe, Unsubscri
 from raftq.queue.commands.holds import SetHold
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.reader import decode
+from raftq.queue.commands.set_filter import SetFilter
 from raftq.queue.commands.sweep import Sweep
 from raftq.server.context import NodeContext
 from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 _OF_PARTITION: Final = (
-    Cancel | Purge | PurgeDead | Redrive | SetCursor | SetHold | Subscribe | Sweep | Unsubscribe
+    Cancel
+    | Purge
+    | PurgeDead
+    | Redrive
+    | SetCursor
+    | SetFilter
+    | SetHold
+    | Subscribe
+    | Sweep
+    | Unsubscribe
 )
 _OF_ANY_LOG: Final = {each.name for each in (ops.LOG_EXTENT, ops.LOG_ENTRIES, ops.LOG_SNAPSHOT)}
 

@@ -5,13 +5,15 @@ affects are *pending*, and start no receive. A new copy is pending until every p
 no copy is deleted until all are pending. One rule therefore finishes any interrupted change: if every
 partition has a copy, keep them, and otherwise delete the pending ones. See decision 0031.
 
-    upkeep        what a group's leader does for receivers and on its own: use, expiry and recovery
-    coordinator   runs a change, on the leader of the queue's first partition
-    existing      recognizes a complete subscription while a group is down
-    filtered      checks a requested filter
-    filter_label  remembers in the metadata which names have had a filter
-    cancels       tells a cancel which subscriptions have filtered its messages
-    copies        a group's part in a change
-    plan          chooses the next step; pure
-    pending       the cursor that marks a copy as pending
+    upkeep          what a group's leader does for receivers and on its own: use, expiry and recovery
+    coordinator     runs a change, on the leader of the queue's first partition
+    existing        recognizes a complete subscription while a group is down
+    filtered        checks a requested filter
+    filter_label    remembers in the metadata which names have had a filter
+    filter_changes  replaces a filter, without making any copy pending
+    filter_upkeep   finishes such a change if it was interrupted
+    cancels         tells a cancel which subscriptions have filtered its messages
+    copies          a group's part in a change
+    plan            chooses the next step; pure
+    pending         the cursor that marks a copy as pending
 """

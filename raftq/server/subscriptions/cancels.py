@@ -3,7 +3,8 @@
 A message that one subscription has acknowledged cannot be cancelled, but one that it has filtered can. The state
 machine forgets that difference for old messages, and cannot read their headers. So the leader reads them.
 
-The result cannot go stale before it is applied: a filter never changes, and a new one starts after these messages.
+The result cannot go stale before it is applied: a new filter starts after these messages, and the state machine
+ignores the matches for messages that are older than a filter.
 """
 
 import asyncio
@@ -47,7 +48,8 @@ async def with_matches(group: Group, header: bytes) -> bytes:
             await asyncio.sleep(0)
             if group.stopped or not group.leading:
                 raise group.redirect()
-            if machine_of(group).partition_state(command.queue, command.partition) is not partition:
+            present = machine_of(group).partition_state(command.queue, command.partition)
+            if present is not partition or partition.filters.matcher is not matcher:
                 raise Busy("the partition has changed; retry", retry_after=RETRY_SOON_SECONDS)
     return encode_cancel_filtered(
         command.by, queue=command.queue, partition=command.partition, names=names, masks=masks

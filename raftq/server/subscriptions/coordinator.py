@@ -33,6 +33,7 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
+from raftq.filter_revisions import newest
 from raftq.host import Group
 from raftq.ids import Partition, QueueId
 from raftq.metadata import Queue
@@ -65,7 +66,7 @@ async def change_subscription(
     starts: Sequence[str | int] = (),
     *,
     is_implicit: bool = False,
-) -> None:
+) -> ops.Subscription:
     """Have the queue's coordinator run a change. This is the one way to create or delete a subscription.
 
     `starts` has the start of a new subscription in each partition; by default, the earliest message.
@@ -90,11 +91,12 @@ async def change_subscription(
     check_reachable(cluster, queue, spec.name)  # Rule 2.
     try:
         if is_queue_wide:
-            await cluster.gather([ops.CHANGE_SUBSCRIPTION(**change)])
-        else:
-            await change_directly(cluster, queue, change, range(partition_count))
+            [reply] = await cluster.gather([ops.CHANGE_SUBSCRIPTION(**change)])
+            return reply
+        await change_directly(cluster, queue, change, range(partition_count))
     except NotLeader:
         raise _leaderless_error(queue_id, spec.name) from None
+    return {}
 
 
 def check_reachable(cluster: Calls, queue: Queue, name: str) -> None:
@@ -139,7 +141,7 @@ class SubscriptionCoordinator:
         self._label_locks = Locks[QueueId]()
 
     @serves(ops.CHANGE_SUBSCRIPTION)
-    async def _change(self, call: ServerCall, fields: ops.ChangeSubscription) -> ops.Empty:
+    async def _change(self, call: ServerCall, fields: ops.ChangeSubscription) -> ops.Subscription:
         change = _Change(call, fields, self._label_locks)
         queue = fields["queue"]
         name = change.spec.name
@@ -160,7 +162,7 @@ class SubscriptionCoordinator:
                 raise
             if fields["goal"] == "create":  # An existing one may have been about to expire.
                 await self._renew(call.group, queue, name)
-        return {}
+        return change.reply
 
 
 class _Change:
@@ -176,6 +178,7 @@ class _Change:
         self._fields = fields
         self._queue = _queue(call.context, fields["queue"])
         self.spec = SubscriptionSpec.of_row(fields["spec"])
+        self.reply: ops.Subscription = {}
         self._token = 0
         """It is 0 until the first step."""
         partition_count = len(self._queue.groups)
@@ -237,6 +240,8 @@ class _Change:
         existing = _existing_spec(surveys)
         if existing is not None:
             check_same_filter(self._queue.name, self.spec, existing)
+            if self.spec.filter not in {"", existing.filter}:
+                self.reply["newer_filter"] = existing.filter
             return
         if self.spec.filter:
             cluster = self._call.context.host.identity.cluster
@@ -328,8 +333,8 @@ class _Change:
 
 
 def _existing_spec(surveys: Iterable[ops.SubscriptionSurvey]) -> SubscriptionSpec | None:
-    specs = (SubscriptionSpec.of_row(row) for survey in surveys for row in survey["specs"])
-    return next(specs, None)
+    specs = [SubscriptionSpec.of_row(row) for survey in surveys for row in survey["specs"]]
+    return newest(specs) if specs else None
 
 
 def _copies_in(surveys: Iterable[ops.SubscriptionSurvey]) -> list[Copy]:

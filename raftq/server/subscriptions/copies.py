@@ -23,6 +23,7 @@ Rules:
 from collections.abc import Callable, Iterable, Sequence
 
 from raftq.errors import RETRY_SOON_SECONDS, Busy, RaftqError
+from raftq.filter_revisions import newest
 from raftq.host import Group
 from raftq.ids import GroupId, QueueId
 from raftq.limits import MAX_CURSORS
@@ -59,7 +60,7 @@ class SubscriptionCopies:
         staying = [each for each in subscriptions if not each.is_running(sweeps.REMOVE)]
         survey: ops.SubscriptionSurvey = {
             "copies": [_copy(partition, name) for partition in partitions],
-            "specs": [staying[0].spec.row()] if staying else [],
+            "specs": [newest(each.spec for each in staying).row()] if staying else [],
             "is_idle": not holding or self._is_idle(call.group, fields["queue"], name),
             "can_mark": all(_can_mark(partition, name) for partition in partitions),
         }

@@ -8,6 +8,7 @@ pending. So a confirmed copy shows that the groups which do not respond have the
 """
 
 from raftq import levels
+from raftq.filter_revisions import newest
 from raftq.ids import GroupId
 from raftq.metadata import Queue
 from raftq.queue.commands.core import encode_renew_subscription
@@ -26,8 +27,8 @@ async def renew_if_complete(call: ServerCall, queue: Queue, wanted: Subscription
         return False  # Without markers, an interrupted change looks like a finished one.
     name = wanted.name
     confirmed = await _confirmed_specs(call, queue, name)
-    for spec in confirmed.values():
-        check_same_filter(queue.name, wanted, spec)
+    if confirmed:
+        check_same_filter(queue.name, wanted, newest(confirmed.values()))
     expiring = [group for group, spec in confirmed.items() if spec.expires_us]
     if not expiring:
         return bool(confirmed)

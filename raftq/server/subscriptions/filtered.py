@@ -3,6 +3,7 @@
 import json
 
 from raftq.errors import InvalidArgument
+from raftq.filter_revisions import has_had
 from raftq.filters import describe_filter, encode_filter
 from raftq.metadata import MetadataMachine, Queue
 from raftq.queue_options import SubscriptionSpec
@@ -37,13 +38,23 @@ def check_not_federated(metadata: MetadataMachine, cluster: int, queue: Queue) -
 
 
 def check_same_filter(queue: str, wanted: SubscriptionSpec, existing: SubscriptionSpec) -> None:
-    """Refuse to change a filter. A request without one accepts any. Raises: InvalidArgument."""
-    if not wanted.filter or wanted.filter == existing.filter:
+    """Refuse a filter that the subscription has never had. A request without one accepts any.
+
+    A former filter passes, so that a consumer can restart before it is deployed again. Raises: InvalidArgument.
+    """
+    if not wanted.filter or has_had(existing, wanted.filter):
         return
-    present = "no filter"
-    if existing.filter:
-        present = f"another filter ({describe_filter(existing.filter):.200})"
+    if not existing.filter:
+        raise unfiltered_error(queue, wanted.name)
     raise InvalidArgument(
-        f"subscription {wanted.name!r} of queue {queue!r} exists with {present}, and a filter "
-        "never changes; subscribe under a new name, or unsubscribe first"
+        f"subscription {wanted.name!r} of queue {queue!r} exists with another filter "
+        f"({describe_filter(existing.filter):.200}); to change it, use `update_subscription` or "
+        "`raftq queue update-subscription`"
+    )
+
+
+def unfiltered_error(queue: str, subscription: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"subscription {subscription!r} of queue {queue!r} exists with no filter, and "
+        "`update_subscription` only replaces one filter with another; subscribe under a new name"
     )

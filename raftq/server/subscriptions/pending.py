@@ -13,6 +13,7 @@ from typing import Final
 
 from xxhash import xxh3_128_hexdigest
 
+from raftq.filter_revisions import newest_of_each
 from raftq.queue.state.partition import Partition
 from raftq.queue_options import SubscriptionSpec
 from raftq.wire.cursors import READS_ALL_PREFIX
@@ -38,13 +39,12 @@ def confirmed(partitions: Iterable[Partition]) -> list[SubscriptionSpec]:
     Pending ones are left out. The new partition's copy would be a confirmed one, and would outlive a
     change that ends in a deletion.
     """
-    specs = {
-        name: subscription.spec
+    return newest_of_each(
+        subscription.spec
         for partition in partitions
         for name, subscription in partition.subscriptions.items()
         if not token_of(partition, name)
-    }
-    return list(specs.values())
+    )
 
 
 def orphaned_markers(partition: Partition) -> list[str]:

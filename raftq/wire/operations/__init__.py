@@ -2,6 +2,7 @@
 
     declaration   what an operation is, and the validation of a request
     queues        queues, subscriptions, cursors and dead letters
+    filters       reading and changing the filter of a subscription
     sessions      consumer sessions, producers and leases
     cluster       routes, status and membership
     facts         what `raftq cluster check` judges
@@ -36,6 +37,7 @@ from raftq.wire.operations.declaration import *
 from raftq.wire.operations.declaration import Operation
 from raftq.wire.operations.facts import *
 from raftq.wire.operations.federation import *
+from raftq.wire.operations.filters import *
 from raftq.wire.operations.guests import *
 from raftq.wire.operations.internal import *
 from raftq.wire.operations.logs import *

@@ -16,6 +16,7 @@ from raftq.wire.operations.queues import (
     Letter,
     PartitionStatus,
     QueueSample,
+    Subscription,
     SubscriptionStatus,
 )
 from raftq.wire.operations.sessions import OfSession, OpenProducer, ProducerState
@@ -193,6 +194,9 @@ _Copy = Annotated[tuple[int, CopyState, int], "partition, state, token"]
 _Spec = (
     Annotated[tuple[str, int], "name, expires_after"]
     | Annotated[tuple[str, int, str], "name, expires_after, filter"]
+    | Annotated[
+        tuple[str, int, str, int, list[int]], "name, expires_after, filter, revision, former"
+    ]
 )
 _RULE = levels.QUEUE_WIDE_SUBSCRIPTIONS
 
@@ -207,7 +211,7 @@ class ChangeSubscription(TypedDict):
 
 
 CHANGE_SUBSCRIPTION = Operation(
-    "change_subscription", ChangeSubscription, Empty, "node", "group leader", needs=_RULE
+    "change_subscription", ChangeSubscription, Subscription, "node", "group leader", needs=_RULE
 )
 """Coordinates a change, in the group of partition 0. `expire` deletes the subscription if it is idle in
 every group, `complete` creates it only if some partition has it, and `recover`
@@ -234,6 +238,25 @@ SURVEY_SUBSCRIPTION = Operation(
 )  # fmt: skip
 """The subscription in each of the partitions; a copy with a token is pending. It fails with Busy if the
 queue has grown beyond `count` partitions. Needs feature level 5."""
+
+
+class SurveyFilter(OfCopies):
+    wanted: str
+
+
+class FilterSurvey(TypedDict):
+    specs: list[_Spec]
+    copies: list[Annotated[tuple[int, int, int], "partition, start, spec"]]
+    level: int
+
+
+SURVEY_FILTER = Operation(
+    "survey_filter", SurveyFilter, FilterSurvey, "node", "group leader",
+    needs=levels.FILTER_CHANGES, linearizable=True,
+)  # fmt: skip
+"""The partitions that have the subscription, each with an index into `specs`, and the group's feature level. It fails
+with Busy if a copy is pending or the queue has grown, and with InvalidArgument if partition 0 has no room for
+the `wanted` filter. Needs feature level 8."""
 
 
 class SubscriptionStep(OfCopies):
@@ -377,6 +400,10 @@ class Surveyed(TypedDict):
     subscriptions: list[
         Annotated[tuple[QueueId, str, int], "queue, name, expires_after"]
         | Annotated[tuple[QueueId, str, int, str], "queue, name, expires_after, filter"]
+        | Annotated[
+            tuple[QueueId, str, int, str, int, list[int]],
+            "queue, name, expires_after, filter, revision, former",
+        ]
     ]
 
 

@@ -852,11 +852,16 @@ def check_filtered(request: Subscribe) -> None:
         raise InvalidArgument("a subscription with a filter cannot expire; leave out expires_after")
 
 
-SUBSCRIBE = Operation("subscribe", Subscribe, Empty, "receive", "all group leaders")
+class Subscription(TypedDict):
+    newer_filter: NotRequired[str]
+
+
+SUBSCRIBE = Operation("subscribe", Subscribe, Subscription, "receive", "all group leaders")
 """Creates it in every partition or in none. It is deleted after `expires_after` microseconds without use.
 `filter` needs feature level 7, the `start` "latest" and no expiry. It is the text of a JSON object that maps header
 names to lists of values: topic patterns, integers, booleans, `{"exact": text}` or `{"bytes": hex}`. The request
-fails with InvalidArgument if the subscription exists without that filter."""
+fails with InvalidArgument if the subscription exists and has never had that filter. A former filter changes nothing,
+and the reply then has the `newer_filter`, unless a group is down."""
 UNSUBSCRIBE = Operation(
     "unsubscribe", OfSubscription, Empty, "manage", "all group leaders", cleans_system_queues=True
 )

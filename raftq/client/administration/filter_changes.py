@@ -1,0 +1,79 @@
+"""Changes the filter of a subscription, and finds out whether it was changed."""
+
+from dataclasses import dataclass
+from functools import partial
+
+from raftq import levels
+from raftq.client.compat import older_nodes
+from raftq.client.transport.routing import Router
+from raftq.errors import Busy, InvalidArgument, ProtocolError, RaftqError, UnsupportedVersion
+from raftq.filters import Filter, FilterValue, decode_filter, encode_filter
+from raftq.wire import operations as ops
+from raftq.wire.control import check_queue_name, check_subscription
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionUpdate:
+    """What `update_subscription` has done, or in a dry run would do."""
+
+    filter: dict[str, list[FilterValue]]
+    """The new filter."""
+    previous_filter: dict[str, list[FilterValue]]
+    """The filter that it replaces."""
+    changed: bool
+    """False if the subscription had this filter already."""
+    raised_groups: tuple[int, ...]
+    """The groups whose logs this change is the first to raise to feature level 8."""
+
+
+async def update_filter(
+    router: Router, seconds: float, queue: str, subscription: str, wanted: Filter, *, dry_run: bool
+) -> SubscriptionUpdate:
+    """Read the present revision, and then replace that one. Raises: RaftqError.
+
+    The result comes from the read, because a request that is sent again would find its own change.
+    """
+    check_queue_name(queue)
+    check_subscription(subscription)
+    text = encode_filter(wanted)
+    if not text:
+        raise InvalidArgument(
+            "a filter can be replaced, but not removed; to get every message, subscribe under a new name"
+        )
+    request = partial(ops.UPDATE_SUBSCRIPTION, name=queue, subscription=subscription, filter=text)
+    deadline = router.deadline(seconds)
+    try:
+        found = await router.call(request(dry_run=True), seconds)
+    except ProtocolError as error:
+        if older_nodes.lacks_operation(error):
+            raise older_nodes.too_old(levels.FILTER_CHANGES.requirement) from None
+        raise
+    raised_groups = tuple(found["raised_groups"])
+    while not (dry_run or found["is_done"]):
+        reply = await router.call(request(revision=found["revision"]), deadline.left())
+        if reply["is_done"]:
+            break
+        found = reply
+        await deadline.after(
+            Busy(f"others keep changing subscription {subscription!r}", outcome="unknown")
+        )
+    return SubscriptionUpdate(
+        filter=decode_filter(text),
+        previous_filter=decode_filter(found["previous"]),
+        changed=found["previous"] != text,
+        raised_groups=raised_groups,
+    )
+
+
+async def changed_filter(
+    router: Router, queue: str, subscription: str, partition: int, seconds: float
+) -> ops.PartitionFilter | None:
+    """Return the subscription's filter in a partition, if it has ever been changed. Raises: RaftqError."""
+    request = ops.SUBSCRIPTION_FILTER(name=queue, subscription=subscription, partition=partition)
+    try:
+        found = await router.call(request, seconds)
+    except RaftqError as error:
+        if isinstance(error, UnsupportedVersion) or older_nodes.lacks_operation(error):
+            return None  # No filter can change in such a cluster.
+        raise
+    return found if found["former"] else None

@@ -1,0 +1,38 @@
+"""Applies SET_FILTER. Messages are matched when they are published, so the backlog stays as it is."""
+
+from raftq.errors import RETRY_SOON_SECONDS, Busy
+from raftq.machine import Applied, Meta
+from raftq.queue.administration.filter_rules import over_limits
+from raftq.queue.commands.set_filter import Precondition, SetFilter
+from raftq.queue.effects import Result
+from raftq.queue.replies import FilterSet, no_partition
+from raftq.queue.state.group import State
+from raftq.queue.state.subscription import Subscription
+
+
+def set_filter(state: State, _: Meta, command: SetFilter) -> Result[FilterSet]:
+    partition = state.partitions.get((command.queue, command.partition))
+    if partition is None:
+        return Applied(no_partition(command.queue, command.partition))
+    spec = command.spec
+    subscription = partition.subscriptions.get(spec.name)
+    if subscription is not None and subscription.spec == spec:
+        return Applied(FilterSet())
+    if subscription is None or not _is_as_expected(subscription, command.expected):
+        text = f"subscription {spec.name!r} of queue {command.queue} has changed meanwhile; retry"
+        return Applied(Busy(text, retry_after=RETRY_SOON_SECONDS))
+    if command.checks_limits:
+        refusal = over_limits(partition, spec.filter, replacing=spec.name)
+        if refusal is not None:
+            return Applied(refusal)
+    state.touch(partition)
+    subscription.set_filter(spec)
+    subscription.filter_since = partition.next_offset
+    partition.filters.follow(partition.subscriptions.values())
+    return Applied(FilterSet())
+
+
+def _is_as_expected(subscription: Subscription, expected: Precondition) -> bool:
+    """One without a filter never is. Truncation counts its outcomes differently, so it cannot get one."""
+    found = Precondition.of(subscription.spec, subscription.start)
+    return bool(subscription.filter) and found == expected

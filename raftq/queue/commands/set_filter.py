@@ -1,0 +1,74 @@
+"""SET_FILTER: the command that replaces the filter of a subscription in one partition."""
+
+from struct import Struct
+from typing import NamedTuple
+
+from raftq.errors import InvalidArgument, ProtocolError
+from raftq.filter_revisions import MAX_FORMER_FILTERS, filter_hash
+from raftq.filters import check_filter_text
+from raftq.ids import Partition, QueueId
+from raftq.limits import FORMAT_VERSION
+from raftq.queue.commands import layout
+from raftq.queue.commands.packing import packed, packed_names, read_names, unpacked
+from raftq.queue.config import check_subscription_name
+from raftq.queue_options import SubscriptionSpec
+
+
+class Precondition(NamedTuple):
+    """What the proposer has seen. It keeps a late command from a subscription that was changed or recreated."""
+
+    start: int
+    revision: int
+    filter_hash: int
+
+    @classmethod
+    def of(cls, spec: SubscriptionSpec, start: int) -> "Precondition":
+        return cls(start, spec.revision, filter_hash(spec.filter))
+
+
+class SetFilter(NamedTuple):
+    """Give a subscription the filter of `spec`, if it is still as `expected`."""
+
+    queue: QueueId
+    partition: Partition
+    spec: SubscriptionSpec
+    expected: Precondition
+    checks_limits: bool = True
+    """Only the first partition to change checks them. A refusal by a later one would split the queue for good."""
+
+
+def encode_set_filter(command: SetFilter) -> bytes:
+    spec = command.spec
+    count = len(spec.former_filters)
+    head = packed(
+        layout.SET_FILTER_STRUCT,
+        layout.SET_FILTER,
+        FORMAT_VERSION,
+        command.checks_limits,
+        count,
+        command.queue,
+        command.partition,
+        *command.expected,
+        spec.revision,
+    )
+    former = packed(Struct(f"<{count}I"), *spec.former_filters)
+    return head + former + packed_names(spec.name) + spec.filter.encode()
+
+
+def read_set_filter(header: bytes) -> SetFilter:
+    """Raises: ProtocolError, InvalidArgument."""
+    head = layout.SET_FILTER_STRUCT
+    _, _, checks_limits, count, queue, partition, *seen, revision = unpacked(head, header)
+    if checks_limits > 1 or count > MAX_FORMER_FILTERS:
+        raise ProtocolError("a SET_FILTER has an unknown flag, or too many former filters")
+    expected = Precondition(*seen)
+    if revision <= expected.revision:
+        raise InvalidArgument("a SET_FILTER must raise the revision")
+    hashes = Struct(f"<{count}I")
+    former = unpacked(hashes, header, head.size)
+    (_, name), end = read_names(header, head.size + hashes.size, 1)
+    text = check_filter_text(str(header[end:], "latin-1"))
+    spec = SubscriptionSpec(
+        check_subscription_name(name), filter=text, revision=revision, former_filters=former
+    )
+    return SetFilter(QueueId(queue), Partition(partition), spec, expected, bool(checks_limits))
