@@ -10,6 +10,8 @@ scan       walks the jobs of a queue and its dead-letter queue
 census     counts each task's jobs within a limit of time
 finding    finds a job by its id
 resolving  finds the message or the job with any name
+returns    sends dead letters back, unless their subscription would not get them
+forwarded  returns chosen letters of a dead-letter queue
 mending    retries and cancels jobs
 run_now    makes waiting jobs ready
 job_logs   the logs of aborts and of progress

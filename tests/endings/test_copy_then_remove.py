@@ -140,6 +140,11 @@ def job_retry(site):
     return Move(partial(site.command, "job", "retry", "--queue", "target"), site.depth)
 
 
+def dead_return(site):
+    store_dead_letter(site)
+    return Move(partial(site.command, "dead", "return", "target"), site.depth)
+
+
 def on_failure(site, **options):
     jobs = site.jobs(queues={"target": WEAK})
 
@@ -224,6 +229,7 @@ PATHS = [
     sqs_move_task,
     dashboard_redrive,
     job_retry,
+    dead_return,
     on_failure,
     on_failure_that_does_not_fit,
     unique_on_failure,

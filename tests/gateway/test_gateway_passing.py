@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from collections import Counter
 
 import pytest
 from gateway_world import run
@@ -116,6 +117,28 @@ def test_a_grant_on_the_subscription_is_enough(receive):
         assert (await client.send("q", b"")).index - before < 50
 
     run(scenario)
+
+
+@pytest.mark.parametrize("options", ORDERINGS.values(), ids=ORDERINGS)
+def test_previews_are_exact_among_retries_and_held_messages(options):
+    """The simulator also compares the leader, which previews, with its followers."""
+
+    async def scenario(gateway):
+        client, choose = gateway.admin, random.Random(2)
+        own = choose.sample(range(500), 12)
+        await fill(client, 500, own, **options | {"delivery_limit": None})
+        deliveries, held = Counter(), []
+        while (found := await client.receive("q", max_messages=1, wait=1)) or held:
+            for each in found:
+                deliveries[int(each.body)] += 1
+                assert each.delivery_count == deliveries[int(each.body)]
+            held += found
+            if not found or choose.random() < 0.7:
+                message = held.pop(choose.randrange(len(held)))
+                await choose.choice([message.ack, message.nack])()
+        assert sorted(deliveries) == sorted(own)
+
+    run(scenario, nodes=3)
 
 
 def test_a_wrong_preview_neither_loses_nor_fails_a_message(monkeypatch):

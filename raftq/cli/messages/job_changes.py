@@ -132,12 +132,15 @@ def _mend(
         counts = {
             _DONE[action]: mending.changed,
             "missed": mending.missed,
+            "kept": mending.kept.total(),
+            "kept_by_reason": mending.kept,
             "by_task": mending.by_task,
         }
         print_json({**counts, "skipped": skipped, "new_ids": new_ids, "dry_run": dry_run})
     else:
         _print_mending(mending, skipped, new_ids)
-    if action == "retry" and (words := _run_arguments(chosen, skipped, mending.changed)):
+    dead_jobs = mending.changed + mending.kept.total()
+    if action == "retry" and (words := _run_arguments(chosen, skipped, dead_jobs)):
         command = suggested(servers, "job", "run", *words)
         advice = f"only dead jobs are retried; to run waiting ones now, use `{command}`"
         if not as_json:
@@ -147,12 +150,12 @@ def _mend(
 
 
 def _run_arguments(
-    chosen: Selection | list[str], skipped: dict[str, str], retried: int
+    chosen: Selection | list[str], skipped: dict[str, str], dead_jobs: int
 ) -> list[str]:
     """The arguments of the `raftq job run` that a retry may have been meant as; none if it was not."""
     if not isinstance(chosen, Selection):
         return [job_id for job_id, state in skipped.items() if state in {"retrying", "scheduled"}]
-    if retried:
+    if dead_jobs:
         return []
     return ["--queue", chosen.queue, *(["--task", chosen.task] if chosen.task else [])]
 
@@ -160,6 +163,8 @@ def _run_arguments(
 def _print_mending(mending: Mending, skipped: dict[str, str], new_ids: dict[str, str]) -> None:
     action = mending.action
     print_text(_summary(mending))
+    for line in mending.describe_kept():
+        print_text(line)
     if mending.missed:
         print_text(f"left {counted(mending.missed, 'job')} that a worker or someone else had taken")
     for job_id, state in skipped.items():

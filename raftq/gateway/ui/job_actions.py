@@ -8,12 +8,14 @@ from raftq.gateway.ui.job_lookup import find_story, selection_of
 from raftq.gateway.ui.job_run import run_outcome
 from raftq.gateway.ui.rendering import jobs_url
 from raftq.gateway.ui.visit import Context, Params, Visit
+from raftq.plurals import counted
 
 
 async def change_one(action: Action, visit: Visit, params: Params) -> str:
     story = await find_story(visit, params)
     mending = Mending(visit.client, action)
     new_ids = await mending.change([story.seen] if story.seen else [])
+    _report_kept(mending)
     job_id = next(iter(new_ids.values()), story.id)
     return jobs_url("job", id=job_id, action=action, changed=mending.changed)
 
@@ -40,7 +42,15 @@ async def change_all(action: Action, visit: Visit, params: Params) -> str:
         if not mending.changed:
             raise
         raise RaftqError(f"stopped after {mending.changed} of the jobs: {error}") from error
+    _report_kept(mending)
     return jobs_url(action=action, changed=mending.changed, missed=mending.missed or None)
+
+
+def _report_kept(mending: Mending) -> None:
+    """Raises: InvalidArgument, which the page shows, if jobs had to stay dead."""
+    if mending.kept:
+        retried = f"retried {counted(mending.changed, 'job')}"
+        raise InvalidArgument("; ".join([retried, *mending.describe_kept()]))
 
 
 def outcome_of(params: Params) -> Context:
