@@ -76,7 +76,8 @@ def unmatched_messages(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
         if queue["unmatched"] > queue.get("old_unmatched", 0):
             text = (
                 f"Queue {queue['name']} has dropped {counted(queue['unmatched'], 'message')} that matched no "
-                "filter. Correct the filters or the headers, or consume a subscription that gets everything:"
+                "filter. Correct the headers, change a filter with `raftq queue update-subscription`, "
+                "or consume a subscription that gets everything:"
             )
             # This name is free, because "default" never has a filter.
             command = remedies.raftq("queue subscribe --start latest", queue["name"], "default")

@@ -85,7 +85,7 @@ class Worker:
             handler, in bytes or as text such as "500MB". Its other handlers finish first.
         subscription: The subscription to consume; it is created if missing.
         filter: The subscription's filter, as for `subscribe`. The worker creates the subscription
-            with it, and fails if the subscription exists without it.
+            with it, and fails if the subscription exists and has never had it.
         backoff: Seconds before the first retry, doubled with each failure and shortened at random
             by up to half. None uses the queue's `backoff`, or 1 second if it has none.
         max_backoff: The longest delay that the worker asks for, in seconds.

@@ -12,8 +12,9 @@ from support.standby_world import Site, Sites, following, sync
 from raftq import levels
 from raftq.backup.create import create
 from raftq.backup.restore import restore
-from raftq.errors import InvalidArgument, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument, UnsupportedVersion
 from raftq.limits import LOG_LEVEL
+from raftq.server.subscriptions import filter_changes
 from raftq.wire import operations as ops
 
 FILTER = {"type": ["order.*.paid"]}
@@ -235,4 +236,82 @@ def test_an_older_tool_is_refused_from_the_first_filter_on(sites, named):
             with pytest.raises(UnsupportedVersion, match="'orders' has used subscription filters"):
                 await request(east, group, queue)
 
+    sites.run(scenario)
+
+
+async def narrow(client):
+    await client.update_subscription("orders", "billing", filter={"type": "order.a.paid"})
+
+
+async def check_is_narrowed(client):
+    await client.subscribe("orders", "billing", filter=FILTER)
+    await send(client, *"abcdef")
+    assert await drain(client) == ["a", "eu", "us"]
+
+
+async def promoted_with_new_partitions(east, west):
+    await sync(east, west)
+    await east.update_queue("orders", partitions=3)
+    await sync_without_commit(east, west)
+    await west.cluster.promote("orders")
+    return west
+
+
+@pytest.mark.parametrize("copied", [moved, restored, promoted, promoted_with_new_partitions])
+def test_a_copy_has_a_changed_filter_and_knows_the_former_one(sites, copied):
+    async def scenario(east, west):
+        await fill(east)
+        await narrow(east)
+        client = await copied(east, west)
+        await client.update_queue("orders", partitions=4)
+        await check_is_narrowed(client)
+
+    sites.run(scenario)
+
+
+def test_a_change_alone_reaches_a_running_standby(sites):
+    async def scenario(east, west):
+        await fill(east)
+        async with following(east, west) as mirror:
+            await mirror.caught_up()
+            await narrow(east)
+            await mirror.caught_up()
+        await west.cluster.promote("orders")
+        await check_is_narrowed(west)
+
+    sites.run(scenario)
+
+
+@pytest.mark.parametrize("copied", [restored, promoted])
+def test_a_copy_from_the_middle_of_a_change_finishes_it(sites, monkeypatch, copied):
+    change = filter_changes._change
+
+    async def only_the_first(cluster, queue, behind, target, *, is_new):
+        if not is_new:
+            raise Busy("the other groups are down")
+        await change(cluster, queue, behind[:1], target, is_new=True)
+
+    async def scenario(east, west):
+        await fill(east)
+        await east.update_queue("orders", partitions=3)
+        monkeypatch.setattr(filter_changes, "_change", only_the_first)
+        await narrow(east)
+        await copied(east, west)
+        monkeypatch.undo()
+        await asyncio.sleep(10)
+        await check_is_narrowed(west)
+
+    sites.run(scenario)
+
+
+def test_a_cluster_at_level_7_refuses_a_changed_filter_before_it_restores_anything(sites):
+    async def scenario(east, west):
+        await fill(east)
+        await narrow(east)
+        with pytest.raises(UnsupportedVersion, match="needs feature level 8"):
+            await restored(east, west)
+        assert await west.list_queues() == []
+
+    sites.east.config["max_feature_level"] = 7
+    sites.west = Site(sites.east, ["old"], seed=1, groups=1, tuning=sites.east.tuning)
     sites.run(scenario)

@@ -156,3 +156,27 @@ def test_the_tools_of_level_7_work_with_both_on_current_nodes(tree_of, tmp_path)
         add_filter(client)
         add_grant(client)
         assert failures() == {}
+
+
+def test_a_change_waits_for_a_rolling_upgrade_and_keeps_the_backlog(tree_of, tmp_path):
+    released = tree_of(SEVENTH)
+    with Nodes(tmp_path, 3) as nodes:
+        for name in nodes.names:
+            nodes.start(name, released)
+        wait_for_level(nodes, 7)
+        url = nodes.url
+        with raftq.Client(url, timeout=WAIT_SECONDS) as client, with_backlog(url):
+            client.create_queue("orders", partitions=2)
+            client.subscribe("orders", "billing", filter=FILTER)
+            client.send("orders", b"earlier", headers={"type": "order.us.paid"})
+            for name in nodes.names:
+                with pytest.raises(raftq.UnsupportedVersion, match="level 8"):
+                    client.update_subscription("orders", "billing", filter={"type": "refund"})
+                restart(nodes, name, CURRENT)
+            wait_for_level(nodes, FEATURE_LEVEL)
+            client.update_subscription("orders", "billing", filter={"type": "refund"})
+            status, output = run(released, "-c", SEND_AND_RECEIVE, url, url)
+            assert (status, sorted(output.split())) == (0, ["earlier", "refund"])
+            backup = ("backup", "create", tmp_path / "backup", "--no-users", "--url", url)
+            assert "need a tool for feature level 8" in run(released, "-m", "raftq", *backup)[1]
+        check_healthy(nodes)

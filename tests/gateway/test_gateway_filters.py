@@ -225,3 +225,35 @@ def test_a_wildcard_inside_a_word_gets_a_warning(site, name, caplog, value, coun
         flags = ["--filter", json.dumps(wanted), "--json", "--url", site.url]
         output = CliRunner().invoke(app, [*words, *flags]).output
         assert output.count('{"warning": "the filter') == count
+
+
+def test_the_command_changes_a_filter_and_pages_keep_what_was_handled(site, name):
+    site.client.create_queue(name, dedicated=True)
+    site.client.subscribe(name, "billing", filter=PAID)
+    send_one_of_each(site, name)
+    site.client.ack(site.client.receive(name, subscription="billing", wait=60))
+    update = ("queue", "update-subscription", name, "billing", "--filter")
+    assert "would raise group" in command(site, *update, "type=refund", "--dry-run")
+    first = " ".join(command(site, *update, "type=refund").split())
+    assert "to feature level 8" in first
+    assert "0.7.0 with filter= or --filter must upgrade first" in first
+    assert "level 8" not in command(site, *update, "type=refund.#")
+    assert not json.loads(command(site, *update, "type=refund.#", "--json"))["changed"]
+    again = command(site, "queue", "subscribe", name, "billing", "--filter", json.dumps(PAID))
+    assert "order.*.paid" not in again
+    site.client.send(name, b"no longer wanted", headers={"type": "order.8.paid"})
+    page = (
+        Visitor(site.endpoint).get(f"/ui/queues/{name}/messages?subscription=billing&view=log").text
+    )
+    assert "for billing" in page
+    assert "no longer wanted" not in page
+    assert "filtered" in command(site, "queue", "history", name, "--offset", "2")
+    assert "filtered" not in command(site, "queue", "history", name, "--offset", "1")
+
+
+def test_an_sqs_program_can_declare_a_former_policy(site, sqs, name):
+    create(sqs, name)
+    billing = create(sqs, f"{name}~billing", FilterPolicy={"type": ["a"]})
+    site.client.update_subscription(name, "billing", filter={"type": "b"})
+    assert create(sqs, f"{name}~billing", FilterPolicy={"type": ["a"]}) == billing
+    assert json.loads(attributes_of(sqs, billing)["FilterPolicy"]) == {"type": ["b"]}

@@ -2,9 +2,11 @@
 
 from queue_world import QUEUE, World
 
+from raftq.filter_revisions import with_filter
 from raftq.filters import encode_filter
 from raftq.queue import commands
 from raftq.queue.commands.activate import encode_activate_level
+from raftq.queue.commands.set_filter import Precondition, SetFilter, encode_set_filter
 
 
 def subscribe(world, name, wanted, **options):
@@ -47,3 +49,11 @@ def standings(world, name):
         for each in found
         for offset in range(each.start, each.stop)
     }
+
+
+def filter_command(world, name, wanted, **options):
+    """The SET_FILTER that a coordinator would propose now."""
+    found = partition_of(world).subscriptions[name]
+    spec = with_filter([found.spec], encode_filter(wanted))
+    expected = Precondition.of(found.spec, found.start)
+    return encode_set_filter(SetFilter(QUEUE, 0, spec, expected, **options))

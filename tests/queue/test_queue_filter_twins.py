@@ -7,7 +7,7 @@ to the random use of all commands, and compare a replica that restarts from its 
 from random import Random
 
 import pytest
-from queue_filtered import send, standings, subscribe, topic
+from queue_filtered import filter_command, send, standings, subscribe, topic
 from queue_random import KINDS as RANDOM_KINDS
 from queue_random import PARTITIONS, RandomRun
 from queue_world import SECOND, Client, copy_of, offsets, replay
@@ -17,6 +17,7 @@ from raftq.queue.administration import operations
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.machine import QueueMachine
 from raftq.queue.producing import filtering
+from raftq.queue.replies import FilterSet
 
 KINDS = (
     {},
@@ -54,6 +55,7 @@ class Twin:
 
     def __init__(self, name, options):
         self.name = name
+        self.types = name
         self.world = topic({name: None}, **options)
         self.client = Client(self.world)
         self.originals = []
@@ -84,6 +86,13 @@ class Run:
             expected |= zip(twin.originals, standings(twin.world, twin.name).values(), strict=True)
             assert standings(self.world, twin.name) == expected
 
+    def change_filter(self):
+        twin = self.draw.choice(self.twins)
+        others = [each for each in ("a", "ab", "b", "c", "bcd") if each != twin.types]
+        twin.types = self.draw.choice(others)
+        command = filter_command(self.world, twin.name, {"type": list(twin.types)})
+        assert self.world.apply(command) == FilterSet()
+
     def columns(self, count):
         config, now = self.world.config, self.world.now
         choices = {"keys": [b"k", b"l", b"m"], "times": [now, now - SECOND, now - 3 * SECOND]}
@@ -107,7 +116,7 @@ class Run:
         self.duplicates.update(reply.base_offset + at for at in repeated)
         for twin in self.twins:
             wanted = [
-                at for at, each in enumerate(types) if each in twin.name and at not in repeated
+                at for at, each in enumerate(types) if each in twin.types and at not in repeated
             ]
             if not wanted:
                 assert is_stored
@@ -204,3 +213,14 @@ def test_a_replica_that_restarts_agrees_on_every_command(seed, monkeypatch):
         if number % 11 == 0:
             restarting = copy_of(restarting)
     assert restarting.digest() == run.world.machine.digest()
+
+
+@pytest.mark.parametrize("seed", seeds(len(KINDS), soak=440))
+def test_a_subscription_whose_filter_changes_is_like_its_twin(seed):
+    run = Run(seed)
+    for world in run.world, *(twin.world for twin in run.twins):
+        world.apply(encode_activate_level(8))
+    for _ in range(10):
+        for _ in range(run.draw.randrange(10)):
+            run.step()
+        run.change_filter()

@@ -21,12 +21,15 @@ VERDICTS = {
         "receive",
         "own",
     ): "subscribe lease settle_leases pass_letters dead_letters why largest_keys message_states",
-    ("manage", "own"): "unsubscribe purge_leases purge_queue purge_dead redrive",
+    (
+        "manage",
+        "own",
+    ): "update_subscription unsubscribe purge_leases purge_queue purge_dead redrive",
     ("receive", "any"): "dead_letter_sources release_imported",
     ("manage", "any"): "holds_batch",
     ("either", "any"): """metadata status node_memory federation federation_names queue_departure
         list_queues queue_names queue_stats describe_queue open_session attach close_session
-        standby_queues whoami create_token list_tokens revoke_token""",
+        subscription_filter standby_queues whoami create_token list_tokens revoke_token""",
     (
         "neither",
         "any",

@@ -49,7 +49,7 @@ async def drain(client, subscription="billing"):
     return bodies
 
 
-def test_a_filter_is_applied_reported_and_never_changed(world):
+def test_a_filter_is_applied_reported_and_not_changed_by_subscribing(world):
     async def scenario(client):
         await client.create_queue("q", partitions=6)
         await send_mixed(client)

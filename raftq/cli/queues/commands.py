@@ -29,6 +29,7 @@ from raftq.cli.queues import (
     deletion,
     deliveries,
     depths,
+    filter_changes,
     message_status,
     moves,
     past,
@@ -533,6 +534,7 @@ def _show_summary(queue: QueueSummary, verb: str, *, as_json: bool) -> None:
 
 # Registered last, so that the help lists them last.
 app.command()(subscriptions.subscribe)
+app.command()(filter_changes.update_subscription)
 app.command()(subscriptions.unsubscribe)
 app.command()(message_status.status)
 app.command()(subscriptions.cancel)

@@ -93,5 +93,5 @@ def refuse_in(attributes: Mapping[str, str]) -> None:
         raise SqsError(
             "InvalidAttributeName",
             f"{min(given)} can only be given to CreateQueue for a subscription, such as "
-            "orders~billing. A filter never changes; create another subscription.",
+            "orders~billing. To change a filter, run `raftq queue update-subscription`.",
         )

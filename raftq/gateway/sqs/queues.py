@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftq.errors import QueueExists, QueueNotFound, UnsupportedVersion
+from raftq.errors import InvalidArgument, QueueExists, QueueNotFound, UnsupportedVersion
 from raftq.filters import Filter, encode_filter
 from raftq.gateway.listing import queue_names
 from raftq.gateway.sqs import (
@@ -105,9 +105,14 @@ async def _subscribe(call: SqsCall, request: _Create) -> Json:
     _require_same_attributes(call, queue, values)
     if not request.tags.items() <= _tags(queue).items():
         raise invalid(f"A subscription has no tags of its own; tag the queue {queue.name}.")
-    if filter_policy.POLICY in request.attributes:
+    if wanted is None and filter_policy.POLICY in request.attributes:
         await _require_same_filter(call, names, wanted)
-    await call.client.subscribe(queue.name, subscription.name, filter=wanted)
+    try:
+        await call.client.subscribe(queue.name, subscription.name, filter=wanted)
+    except InvalidArgument:
+        if wanted is not None:  # Only the cluster knows the former filters, which it accepts.
+            await _require_same_filter(call, names, wanted)
+        raise
     if wanted is not None and filter_policy.looks_like_pattern(wanted):
         call.warning = (
             "A FilterPolicy has no wildcards, so * and # match only themselves. "
@@ -120,7 +125,7 @@ async def _subscribe(call: SqsCall, request: _Create) -> Json:
 async def _require_same_filter(
     call: SqsCall, names: subscriptions.Names, wanted: Filter | None
 ) -> None:
-    """The cluster checks this too, but not with the error that SQS clients expect."""
+    """Raise the error that SQS clients expect if the subscription exists with another filter."""
     found = await call.client.describe_queue(names.queue)
     existing = found.filters.get(names.subscription)
     if names.subscription in found.subscriptions and encode_filter(existing) != encode_filter(

@@ -9,11 +9,11 @@ from uuid import uuid4
 from raftq.calls.names import NamedPosition, SqsId, parse_name
 from raftq.calls.resolving import find_message, recent_position
 from raftq.client.browse import FINISHED, RETRYING, WAITING, Browser, Page, Peeked, Position
+from raftq.client.filter_marker import FilterMarker
 from raftq.client.options import MessageOptions
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.endings import FILTERED
 from raftq.errors import InvalidArgument, JobNotFound
-from raftq.filters import Matcher, encode_filter
 from raftq.gateway.sqs.message_ids import message_id, original_id
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui import dead_letters, matching, pages
@@ -60,16 +60,9 @@ def _containing(text: str) -> _Matcher:
     return matches
 
 
-def _marked(peeked: Peeked, matcher: Matcher) -> Peeked:
-    """The leader reports a filtered message as finished, like one that the subscription has handled."""
-    if peeked.state == FINISHED and not matcher.match(peeked.message.headers):
-        return peeked._replace(state=FILTERED)
-    return peeked
-
-
-def _unless_filtered(matches: _Matcher, matcher: Matcher) -> _Matcher:
+def _unless_filtered(matches: _Matcher, marker: FilterMarker) -> _Matcher:
     async def is_listed(peeked: Peeked) -> bool:
-        return _marked(peeked, matcher).state != FILTERED and await matches(peeked)
+        return (await marker.marked(peeked)).state != FILTERED and await matches(peeked)
 
     return is_listed
 
@@ -87,11 +80,11 @@ async def page(visit: Visit, params: Params) -> Context:
         raise InvalidArgument(f"view is one of {', '.join(VIEWS)}")
     start = _position(params.get("from", f"{partition or 0}:{offset or 0}"), queue)
     stats = context["queue"].subscriptions.get(subscription)
-    matcher = Matcher([encode_filter(stats.filter if stats else None)])
+    marker = FilterMarker(visit.client, queue.name, subscription, stats.filter if stats else None)
     if wanted:
         try:
             found = await _find(visit, queue, subscription, wanted, start)
-            found.found = [_marked(each, matcher) for each in found.found]
+            found.found = [await marker.marked(each) for each in found.found]
         except (InvalidArgument, JobNotFound) as error:
             found, context["error"] = Page([]), str(error)
     else:
@@ -99,7 +92,7 @@ async def page(visit: Visit, params: Params) -> Context:
             start,
             last_partition=queue.partitions - 1 if partition is None else partition,
             states=VIEWS[view][1],
-            matches=_unless_filtered(_containing(text), matcher),
+            matches=_unless_filtered(_containing(text), marker),
             limit=pages.MESSAGES_PER_PAGE,
         )
     query = {"subscription": subscription, "id": wanted, "q": text, "view": view}

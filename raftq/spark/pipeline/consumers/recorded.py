@@ -154,7 +154,7 @@ def _with_filters(
         texts = filters[subscription.queue, subscription.name]
         if len(texts) > 1:
             raise InvalidArgument(
-                f"subscription {subscription.name!r} of queue {subscription.queue!r} was created again "
+                f"subscription {subscription.name!r} of queue {subscription.queue!r} was updated or created again "
                 "with another filter, so its consumers cannot be played; replay a log archive with "
                 "--since or --until, or leave out --consumers"
             )
