@@ -8,6 +8,7 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
     batch        the public `Batch`: collects calls
     context      `current` and `Retry`, which a running task uses
     failure      the public `Failure`: what an `on_failure` learns
+    reporting    checks a task's reports of progress
     definitions  checks what a task declares
     ids          another import path of `raftq.calls.ids`
     outcomes     the record of a job's end, and what `result` makes of it
@@ -24,6 +25,7 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
     values       writes typed values as JSON, and reads them by annotations
 """
 
+from raftq.calls.progress import Progress
 from raftq.errors import InvalidCall, JobFailed, JobNotFound, Timeout
 from raftq.jobs.app import Jobs
 from raftq.jobs.batch import Batch
@@ -34,8 +36,10 @@ from raftq.jobs.failure import Failure
 from raftq.jobs.job import Job
 from raftq.jobs.task import AsyncTask, Task
 from raftq.jobs.testing import Recorded, RecordedCall
+from raftq.worker.control import Aborted
 
 __all__ = [
+    "Aborted",
     "AsyncTask",
     "Batch",
     "CheckReport",
@@ -47,6 +51,7 @@ __all__ = [
     "JobFailed",
     "JobNotFound",
     "Jobs",
+    "Progress",
     "Recorded",
     "RecordedCall",
     "Retry",

@@ -8,8 +8,12 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from raftq.backoff import Backoff
+from raftq.calls.aborts import abort, abort_log
 from raftq.calls.format import MalformedTask, decode
 from raftq.calls.ids import JobId, not_found
+from raftq.calls.job_logs import Application, JobRef, call_digest
+from raftq.calls.progress import Progress, progress_log
+from raftq.calls.seen import Place
 from raftq.client.administration.message_status import UNKNOWN
 from raftq.client.administration.waking import PARKED_REASON, Waker
 from raftq.client.client import BaseClient
@@ -20,7 +24,7 @@ from raftq.client.stored import StoredMessage, read_stored
 from raftq.client.transport.own_loop import refuse_deadlock
 from raftq.client.transport.url import parse_url
 from raftq.client.waiting import MessageWaits
-from raftq.endings import FORWARDED
+from raftq.endings import CANCELLED, FORWARDED
 from raftq.errors import (
     AccessDenied,
     InvalidArgument,
@@ -32,6 +36,7 @@ from raftq.errors import (
 )
 from raftq.jobs.bulk import BulkSend
 from raftq.jobs.core.client_thread import ClientThread
+from raftq.jobs.core.monitor import application_with
 from raftq.jobs.core.queues import NOT_ORDERED_BY_KEY, Outgoing, TaskQueues, refuses_keys, uses_keys
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
@@ -92,6 +97,7 @@ class ClusterJob:
         task_name: str,
         keeps_result: bool,
         is_remote: bool,
+        application: Application,
     ) -> None:
         self.id = str(job_id)
         self.task_name = task_name
@@ -104,6 +110,7 @@ class ClusterJob:
         self._job_id = job_id
         self._receipt = receipt
         self._call_id = call_id
+        self._application = application
 
     async def status(self) -> MessageStatus:
         status = await self._queues_status()
@@ -131,6 +138,34 @@ class ClusterJob:
         if outcome.state == "parked":
             raise InvalidArgument(f"the job {self.id} cannot run now: {PARKED_REASON}")
         return outcome.is_woken
+
+    async def abort(self, seconds: float | None) -> bool:
+        job = await self._stored_job()
+        if job is None or self._receipt is None:
+            return (await self._queues_status()).reason == CANCELLED
+        log = abort_log(self._client, self._application)
+        return await abort(log, job, self._receipt, seconds=seconds) == "cancelled"
+
+    async def progress(self) -> Progress | None:
+        queue, partition, offset, token = self._job_id
+        log = progress_log(self._client, self._application)
+        record, _ = await log.read(Place(queue, partition, offset))
+        if record is None:
+            return None
+        is_own = record.job.call == call_digest(self._call_id or token)
+        if not is_own and self._call_id is None and self._receipt is not None:
+            # The sender of a duplicate does not know the original's call. But while its receipt
+            # has a status, the position has not passed to another job.
+            stored = await self._stored_job()
+            is_own = stored in {None, record.job} and await self._queues_status() != UNKNOWN
+        return record.progress if is_own else None
+
+    async def _stored_job(self) -> JobRef | None:
+        """Return the job that is at this one's position now."""
+        with suppress(QueueNotFound):
+            if (stored := await _message_at(self._client, self._job_id)) is not None:
+                return JobRef.of_message(stored.message)
+        return None
 
     async def wait(self, seconds: float | None) -> Ending:
         limit = None if seconds is None else max(seconds + _LAST_LOOK_SECONDS, _LOOK_SECONDS_MIN)
@@ -248,6 +283,7 @@ class ClusterJobs:
         self._queues = TaskQueues(client, settings, partial(tasks.new_queue, settings))
         self._results = ResultLog(client, self._queues)
         self._waiting = Waiting(client)
+        self._application = application_with(settings)
         self._unique = UniqueSender(client, self._queues, self._results, tasks)
         self._checked_for_results: set[str] = set()
 
@@ -357,6 +393,7 @@ class ClusterJobs:
             call_id=call_id,
             task_name=task_name,
             is_remote=self._tasks.get(task_name) is None,
+            application=self._application,
             keeps_result=keeps_result,
         )
 

@@ -1,16 +1,18 @@
 """What a running task can ask and tell its worker."""
 
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Final
+from typing import Any, Final
 
+from raftq.calls.progress import Progress
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.variables import Assignment
 from raftq.errors import InvalidArgument
 from raftq.jobs.failure import Failure
+from raftq.jobs.reporting import Reporter
 from raftq.parsing import Duration
 from raftq.worker.logs import describe, log
 
@@ -32,6 +34,36 @@ class Context:
     attempt: int
     message: BlockingMessage | None
     failure: Failure | None = None
+    _reporter: Reporter = field(default_factory=Reporter, repr=False, compare=False)
+
+    def report(self, done: float, of: float | None = None, *, cursor: Any = None) -> None:
+        """Record the job's progress, in place of its last report. It never waits, so async tasks call it too.
+
+        The worker stores the latest report once a second, and when the attempt ends.
+
+        Args:
+            done: How much of the work is done.
+            of: How much there is in all, if that is known.
+            cursor: Where a later attempt can resume: plain JSON of at most 64 KiB.
+
+        Raises:
+            Aborted: The job is aborted. An async task is cancelled instead.
+            InvalidArgument: A number is negative, or JSON would change the cursor.
+        """
+        self._reporter.report(done, of, cursor)
+
+    @property
+    def progress(self) -> Progress | None:
+        """The last stored report of the earlier attempts, or None. The first use waits for one request.
+
+        Raises:
+            RaftqError: The cluster is unavailable.
+        """
+        return self._reporter.previous()
+
+    async def aprogress(self) -> Progress | None:
+        """The async form of `progress`, which lets other tasks run meanwhile."""
+        return await self._reporter.previous_async()
 
 
 class Retry(Exception):

@@ -13,9 +13,11 @@ from raftq.client.consuming.settle import check_nack
 from raftq.client.message import Nack, Source, Target
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.env.threads import Promise
 from raftq.ids import GroupId, Micros, Offset, Partition, QueueId, SessionId
 from raftq.parsing import Duration
 from raftq.worker.async_steps import AsyncSteps
+from raftq.worker.control import JobControl, Report
 from raftq.worker.hooks import Hooks
 
 Result = TypeVar("Result")
@@ -65,6 +67,22 @@ class RecordedMessage(BlockingMessage):
 
     def extend(self, seconds: Duration) -> None:
         del seconds  # Nothing times out here.
+
+
+class RecordedControl(JobControl):
+    """The control of one attempt. It is its own `Listener`, and stores nothing."""
+
+    def __init__(self, previous: Report | None) -> None:
+        self.listener = self
+        self.latest = previous
+        self._previous = Promise[Report | None]()
+        self._previous.set_result(previous)
+
+    def reported(self) -> None:
+        """`Job.progress` reads the latest report directly."""
+
+    def previous(self) -> Promise[Report | None]:
+        return self._previous
 
 
 class DrainLoop:

@@ -6,7 +6,7 @@ one event loop.
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -17,7 +17,9 @@ from raftq.client.api import QueueClient
 from raftq.client.blocking.message import BlockingMessage, Settlement, watching_settlement
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
-from raftq.errors import InvalidCall
+from raftq.client.transport.own_loop import refuse_deadlock
+from raftq.client.transport.url import parse_url
+from raftq.errors import InvalidArgument, InvalidCall, RaftqError
 from raftq.jobs.abandoned import warn_of_abandoned_queues
 from raftq.jobs.absorbing import advise_own_queue
 from raftq.jobs.cluster import ClusterJobs
@@ -30,6 +32,7 @@ from raftq.jobs.core.attempts import (
     wait_for_newer_worker,
 )
 from raftq.jobs.core.findings import warn_of
+from raftq.jobs.core.monitor import ApplicationMonitor
 from raftq.jobs.core.note_writers import NoteWriters
 from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
@@ -42,8 +45,10 @@ from raftq.jobs.definitions import Definition, OnFailure, Registry
 from raftq.jobs.failure import Failure, failure_in
 from raftq.jobs.on_failure import FailureSender, failure_call
 from raftq.jobs.outcomes import Outcome, trace_of, without_shape
+from raftq.jobs.reporting import Reporter
 from raftq.jobs.values.hints import ANY
 from raftq.jobs.worker_plan import Reduction, WorkerPlan, shared_keys
+from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import (
     JobEnding,
@@ -65,6 +70,8 @@ class _Attempt:
 
     call: Call
     task: Definition | None
+    control: JobControl
+    reporter: Reporter
     value: object = None
     """What the task has returned. It counts only once the middleware has ended too."""
 
@@ -73,6 +80,7 @@ class JobHandler(SupervisedHandler):
     """The `details` of its reports are the record of a success, or the traceback of a failure."""
 
     allows_async_middleware = True
+    monitor: ApplicationMonitor | None = None
 
     def __init__(
         self, settings: Settings, tasks: Registry, plan: WorkerPlan, *, hooks: Hooks | None = None
@@ -83,6 +91,7 @@ class JobHandler(SupervisedHandler):
         self._plan = plan
         self._attempts: dict[BaseMessage, _Attempt] = {}
         self._results: ResultLog | None = None
+        self._check_blocking = partial(refuse_deadlock, ())
         self._notes: NoteWriters | None = None
         self._on_failure: FailureSender | None = None
 
@@ -123,6 +132,8 @@ class JobHandler(SupervisedHandler):
         warn_of(self._plan.findings(settings, self._tasks))
         await warn_of_abandoned_queues(client, settings, self._tasks, work.queue_names)
         self._log_queues()
+        self.monitor = ApplicationMonitor(client, settings, work.queue_names)
+        self._check_blocking = partial(refuse_deadlock, parse_url(settings.url).addresses)
         self._notes = NoteWriters(client, settings, work.queue_names, work.schedules)
 
     async def close(self, seconds: float) -> None:
@@ -207,7 +218,9 @@ class JobHandler(SupervisedHandler):
         """Report the outcome only here: a middleware can still fail the job, as by a failed commit."""
         assert isinstance(message, BlockingMessage)
         call = call_or_reject(message)
-        attempt = self._attempts[message] = _Attempt(call, self._tasks.get(call.task))
+        reporter = Reporter(report.control, self._check_blocking)
+        attempt = _Attempt(call, self._tasks.get(call.task), report.control, reporter)
+        self._attempts[message] = attempt
         job_id = str(JobId.of(call, message))
         context = Context(
             id=job_id,
@@ -215,6 +228,7 @@ class JobHandler(SupervisedHandler):
             attempt=message.failures + 1,
             message=message,
             failure=failure_in(call),
+            _reporter=reporter,
         )
         with running(context), watching_settlement(message) as settlement:
             try:
@@ -247,14 +261,33 @@ class JobHandler(SupervisedHandler):
         except InvalidCall as error:
             self._wait_for_newer_worker(call, message, str(error))
             raise
-        value = _call_task(task, call)
+        value = attempt.control.call(partial(_call_task, task, call))
         if value is None:
             return None
         if inspect.isawaitable(value):
-            return _await_value(attempt, value)
+            return self._await_value(attempt, message, value)
         refuse_generator(value)
         attempt.value = value
         return None
+
+    async def _await_value(
+        self, attempt: _Attempt, message: BaseMessage, work: Awaitable[object]
+    ) -> None:
+        try:
+            self._check_blocking()
+        except InvalidArgument:
+            await self._read_progress_ahead(attempt, message)
+        value = await attempt.control.wait_for(work)
+        refuse_generator(value)
+        attempt.value = value
+
+    async def _read_progress_ahead(self, attempt: _Attempt, message: BaseMessage) -> None:
+        """On the loop of an embedded node, `current().progress` could not wait for its answer."""
+        if self.monitor is not None and self.monitor.may_have_progress(message):
+            with suppress(RaftqError):  # Only a task that asks for it must fail.
+                await attempt.reporter.previous_async()
+        else:
+            attempt.reporter.remember(None)
 
     def _wait_for_newer_worker(self, call: Call, message: BlockingMessage, problem: str) -> None:
         wait_for_newer_worker(call, message, problem, self._settings.unknown_task_timeout)
@@ -301,12 +334,6 @@ def _call_task(task: Definition, call: Call) -> object:
     if seconds is None:
         return function()
     return call_with_soft_limit(function, seconds, name=task.name, is_async=task.is_async)
-
-
-async def _await_value(attempt: _Attempt, work: Awaitable[object]) -> None:
-    value = await work
-    refuse_generator(value)
-    attempt.value = value
 
 
 def _outcome(call: Call, message: BaseMessage) -> Outcome:

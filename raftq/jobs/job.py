@@ -3,6 +3,8 @@
 from collections.abc import Coroutine, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
+from raftq.calls.aborts import WAIT_SECONDS
+from raftq.calls.progress import Progress
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
@@ -27,6 +29,8 @@ class Tracker(Protocol):
 
     async def status(self) -> MessageStatus: ...
     async def cancel(self) -> bool: ...
+    async def abort(self, seconds: float | None) -> bool: ...
+    async def progress(self) -> Progress | None: ...
     async def run_now(self) -> bool: ...
 
     async def wait(self, seconds: float | None) -> Ending:
@@ -115,7 +119,7 @@ class Job(Generic[Result_co]):
     def cancel(self) -> bool:
         """Cancel the job if it is waiting, also for a retry, and return whether it is cancelled.
 
-        A job that a worker holds is not cancelled, even if it is only prefetched.
+        A job that a worker holds is not cancelled, even if it is only prefetched; see `abort`.
 
         Raises:
             UnsupportedVersion: The cluster is below feature level 6.
@@ -142,6 +146,41 @@ class Job(Generic[Result_co]):
     async def arun_now(self) -> bool:
         """The async form of `run_now`."""
         return await self._backend.run_async(self._tracker.run_now())
+
+    def abort(self, *, timeout: Duration | None = WAIT_SECONDS) -> bool:
+        """Stop the job, whether it waits or runs, and return whether it is cancelled by now.
+
+        False means that it has ended in another way, or is still running. The abort then stands,
+        and `status` or `result` tells the outcome.
+
+        Args:
+            timeout: The most seconds to wait for a running job to stop. None has no limit.
+
+        Raises:
+            AccessDenied: The user may not cancel the job, or write to the log of aborts.
+            UnsupportedVersion: The cluster is below feature level 6.
+        """
+        return self._backend.run(self._tracker.abort(_seconds(timeout)))
+
+    async def aabort(self, *, timeout: Duration | None = WAIT_SECONDS) -> bool:  # noqa: ASYNC109
+        """The async form of `abort`.
+
+        Args:
+            timeout: As for `abort`.
+        """
+        return await self._backend.run_async(self._tracker.abort(_seconds(timeout)))
+
+    def progress(self) -> Progress | None:
+        """Return the job's last stored report, also after its end, or None if it has made none.
+
+        Raises:
+            RaftqError: The cluster is unavailable, or the user may not read the log of progress.
+        """
+        return self._backend.run(self._tracker.progress())
+
+    async def aprogress(self) -> Progress | None:
+        """The async form of `progress`."""
+        return await self._backend.run_async(self._tracker.progress())
 
     def _value(self, ending: Ending) -> Result_co:
         task = self._tasks.get(self.task)

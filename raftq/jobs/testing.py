@@ -1,15 +1,18 @@
 """The testing mode: it records calls, and runs them on demand, without a cluster."""
 
+import inspect
 import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftq.calls.format import decode
 from raftq.calls.ids import JobId, not_found
+from raftq.calls.progress import Progress
 from raftq.client.message import Nack
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
@@ -30,7 +33,13 @@ from raftq.jobs.core.attempts import refuse_generator
 from raftq.jobs.core.queues import Outgoing
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Definition, Registry, promises_result
-from raftq.jobs.draining import DrainLoop, RecordedMessage, RecordedSource, call_on_this_loop
+from raftq.jobs.draining import (
+    DrainLoop,
+    RecordedControl,
+    RecordedMessage,
+    RecordedSource,
+    call_on_this_loop,
+)
 from raftq.jobs.failure import Failure, failure_in, with_failure
 from raftq.jobs.on_failure import failure_call, log_on_failure, room_for_call
 from raftq.jobs.outcomes import (
@@ -41,7 +50,9 @@ from raftq.jobs.outcomes import (
     describe_unfinished,
     trace_of,
 )
+from raftq.jobs.reporting import Reporter, progress_in
 from raftq.jobs.sizes import check_call_size
+from raftq.worker.control import is_abort
 from raftq.worker.hooks import Hooks
 from raftq.worker.logs import describe
 
@@ -114,6 +125,7 @@ class _RecordedJob:
         self._send_on_failure = send_on_failure
         self._can_run_early = can_run_early
         self._failures = 0
+        self._control = RecordedControl(None)
         self._outcome: Outcome | None = None
         self._expires_at = (outgoing.call.run_after or time.time()) + (outgoing.expires or math.inf)
         self._expired_state: MessageState = "discarded" if discards_expired else "dead"
@@ -147,6 +159,15 @@ class _RecordedJob:
         self.now = MessageStatus("ready", "", self.now.error, self.now.delivery_count)
         return True
 
+    async def abort(self, seconds: float | None) -> bool:
+        del seconds  # The caller may be the one that runs the job.
+        if self.now.state == "in_flight":
+            self._control.abort()
+        return await self.cancel()
+
+    async def progress(self) -> Progress | None:
+        return progress_in(self._control.latest)
+
     async def wait(self, seconds: float | None) -> Ending:
         del seconds  # Nothing would run the job meanwhile.
         self._expire_if_due()
@@ -163,6 +184,7 @@ class _RecordedJob:
     def attempt(self) -> Iterator[RecordedMessage]:
         """Wrap `call` and `succeed`. It passes on the error of a job that is dead."""
         deliveries = self.now.delivery_count + 1
+        control = self._control = RecordedControl(self._control.latest)
         self.now = MessageStatus("in_flight", delivery_count=deliveries)
         context = Context(
             id=self.id,
@@ -170,6 +192,7 @@ class _RecordedJob:
             attempt=self._failures + 1,
             message=None,
             failure=self._failure,
+            _reporter=Reporter(control),
         )
         source = RecordedSource(
             self._job_id.queue, self.key, delivery_count=deliveries, failures=self._failures
@@ -180,7 +203,10 @@ class _RecordedJob:
                 yield message
         except BaseException as error:
             self._fail(message.nacked or _nack_for(error), deliveries, trace_of(error))
-            if self.now.state not in UNFINISHED:
+            is_expected = is_abort(error, control) or (
+                control.is_aborted and isinstance(error, Retry)
+            )
+            if self.now.state not in UNFINISHED and not is_expected:
                 raise
         else:
             if message.nacked is not None:
@@ -188,7 +214,9 @@ class _RecordedJob:
 
     def _fail(self, nack: Nack, deliveries: int, trace: str) -> None:
         self._failures += nack["count"]
-        if nack["reject"] or 0 < self._attempts_max <= self._failures:
+        if self._control.is_aborted:
+            self.now = MessageStatus("discarded", "cancelled")
+        elif nack["reject"] or 0 < self._attempts_max <= self._failures:
             self.now = MessageStatus("dead", "rejected", nack["reason"], deliveries)
             self._outcome = self._new_outcome().failed("rejected", nack["reason"], trace)
             self._report_failure()
@@ -206,7 +234,8 @@ class _RecordedJob:
 
     def call(self) -> object:
         call = self._tasks.read(decode(self._body))  # Each attempt gets arguments of its own.
-        return self._task.function(*call.args, **call.kwargs)
+        value = self._control.call(partial(self._task.function, *call.args, **call.kwargs))
+        return self._control.wait_for(value) if inspect.isawaitable(value) else value
 
     def succeed(self, value: object) -> None:
         refuse_generator(value)

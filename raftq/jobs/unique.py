@@ -16,6 +16,7 @@ Rules:
    Otherwise a job from before a deploy, which no worker can run, would absorb the calls that fit.
 6. If one key can have several values, they share the key's tokens, which so show its newest job.
 7. A sender may not have imported the other tasks with keys, so it looks for them in the latest messages.
+8. An aborted job can wait for a while, as after its worker's crash. It absorbs nothing.
 """
 
 import secrets
@@ -25,13 +26,15 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from raftq.calls.aborts import abort_log
 from raftq.calls.format import MalformedTask, decode, encode, scoped_dedup_id
+from raftq.calls.seen import Place
 from raftq.client.client import BaseClient
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus, QueueSummary
 from raftq.client.stored import StoredBodies
-from raftq.errors import AccessDenied, Conflict, QueueNotFound
+from raftq.errors import AccessDenied, Conflict, QueueNotFound, RaftqError
 from raftq.failures import UNKNOWN_TASK
 from raftq.jobs.absorbing import (
     JOBS_COMPARED_MAX,
@@ -42,6 +45,8 @@ from raftq.jobs.absorbing import (
     is_in_time,
     may_be_overtaking,
 )
+from raftq.jobs.core.log_access import may_read
+from raftq.jobs.core.monitor import application_with
 from raftq.jobs.core.queues import Outgoing, TaskQueues, is_ordered_by_key
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import Definition, Registry
@@ -97,6 +102,8 @@ class UniqueSender:
         self._results = results
         self._tokens = TokenLog(client, results.name)
         self._unreadable_queues: set[str] = set()
+        self._aborts = abort_log(client, application_with(queues.settings))
+        self._may_read_aborts: bool | None = None
 
     def needs_token(self, outgoing: Outgoing, queue: QueueRules) -> bool:
         """Whether a waiting job may absorb the call. Any other call is sent as a plain one."""
@@ -216,12 +223,26 @@ class UniqueSender:
             return False
         if _expires_too_soon(request, token, status) or has_been_run_early(status, request.terms):
             return False
+        if status.delivery_count and await self._is_aborted(queue, sent.receipt):
+            return False
         if token.terms is not None and request.terms.delay != 0:
             return True
         # The token lacks the time, or a later call than its own may have made the job.
         return is_in_time(
             status, request.terms, sent_at=token.written_at, tolerance=_TOLERANCE_SECONDS
         )
+
+    async def _is_aborted(self, queue: str, receipt: Receipt) -> bool:
+        """Apply rule 8. The record of an earlier job at this position costs only one job more."""
+        if self._may_read_aborts is None:
+            self._may_read_aborts = await may_read(self._client, self._aborts.name)
+        if not self._may_read_aborts:
+            return False
+        try:
+            record, _ = await self._aborts.read(Place(queue, receipt.partition, receipt.offset))
+        except RaftqError:
+            return True
+        return record is not None
 
     def _will_start(self, status: MessageStatus, task_name: str) -> bool:
         """Whether the job waits, and has an attempt left.

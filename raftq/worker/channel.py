@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, Self, cast
 from raftq.client.message import BaseMessage, Target
 from raftq.env.threads import RealRLock
 from raftq.ids import Micros, Offset, Partition
+from raftq.worker.control import Report
 from raftq.worker.jobs import JobReport
 from raftq.worker.recycling import ProcessLimits
 
@@ -37,6 +38,8 @@ class Setup(NamedTuple):
     reports_dropped_lines: bool = False
     """A worker that was started before an upgrade may not know `DroppedLines`."""
     logs_to_stderr: bool = False
+    relays_control: bool = False
+    """A worker from before an upgrade would never answer `AskProgress`."""
 
 
 class HandlerLoaded(NamedTuple):
@@ -120,6 +123,34 @@ class SettleReply(NamedTuple):
 
     request: int
     error: Exception | None
+
+
+class Reported(NamedTuple):
+    """The job's latest progress."""
+
+    job: int
+    report: Report | None
+
+
+class AskProgress(NamedTuple):
+    """The job waits for the progress of its earlier attempts."""
+
+    job: int
+
+
+class PreviousProgress(NamedTuple):
+    """The response to `AskProgress`."""
+
+    job: int
+    report: Report | None
+    error: Exception | None = None
+
+
+class Abort(NamedTuple):
+    """Stop the job. It is repeated, because it can overtake a `RunHandler` on the other socket."""
+
+    job: int
+    is_forced: bool
 
 
 class Overdue(NamedTuple):

@@ -42,6 +42,7 @@ from raftq.worker.jobs import JobOptions, JobReport, allows_async_middleware, fl
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
 from raftq.worker.logs import escape, log_to_stderr, logs_json
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, uninterrupted
+from raftq.worker.relay import RelayedControl
 from raftq.worker.soft_limits import before_expiry
 from raftq.worker.watchdog import STOP_SIGNALS, descendants, kill_session
 from raftq.worker.worker import refusing_workers
@@ -145,10 +146,11 @@ class _Server:
         runner: HandlerRunner,
         bridge: Bridge,
         is_async: bool,
-        reports_memory: bool,
+        setup: channel.Setup,
         on_exit: Callable[[], object],
     ) -> None:
-        self._reports_memory = reports_memory
+        self._reports_memory = setup.limits.memory is not None
+        self._relays_control = setup.relays_control
         self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
         self.requests = channel.ProcessChannel(self._receive)
@@ -164,12 +166,15 @@ class _Server:
             CrossLoopSettler(self._remote) if is_async else BridgedSettler(bridge, self._remote)
         )
         self._running: dict[int, BaseMessage] = {}
+        self._controls: dict[int, RelayedControl] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._next_listing = 0.0
 
     def run_jobs(self, jobs: channel.DirectChannel) -> None:
         """Runs on the main thread."""
         restore_signals = saved_signals()
+        if self._relays_control:
+            RelayedControl.install_signal_handler()
         while True:
             uninterrupted(jobs.wait)
             if (request := jobs.receive()) is None:
@@ -210,6 +215,12 @@ class _Server:
                 self._loop.call_soon(self._start, number, self._accept(item))
             case channel.SettleReply():
                 self._remote.respond(item)
+            case channel.PreviousProgress(number) if control := self._controls.get(number):
+                control.answer(item.report, item.error)
+            case channel.Abort(number, is_forced) if control := self._controls.get(number):
+                control.abort()
+                if is_forced:
+                    control.force()
             case channel.Overdue(number) if message := self._running.get(number):
                 task = asyncio.create_task(self._time_out(number, message))
                 self._tasks.add(task)
@@ -227,7 +238,11 @@ class _Server:
 
     def _accept(self, request: channel.RunHandler) -> Job:
         message = self._running[request.job] = self._message(request.job, request.message)
-        return Job(message, None, _is_unsettled, options=JobOptions(request.name))
+        job = Job(message, None, _is_unsettled, options=JobOptions(request.name))
+        if self._relays_control:
+            control = RelayedControl(request.job, self._worker.send, self._loop)
+            job.report.control = self._controls[request.job] = control
+        return job
 
     def _start(self, number: int, job: Job) -> None:
         def ended(outcome: asyncio.Future[Outcome]) -> None:
@@ -237,6 +252,8 @@ class _Server:
         self._runner.start(job).add_done_callback(ended)
 
     def _done(self, number: int, reason: Outcome, job: Job) -> None:
+        if control := self._controls.pop(number, None):
+            control.close()
         if job.location:
             self._worker.send(channel.FailedAt(number, job.location))
         report = job.report
@@ -303,10 +320,7 @@ async def _serve(
             loop.call_soon_threadsafe(exiting.set)
 
     sender = None if submit is None else direct
-    reports_memory = setup.limits.memory is not None
-    server = bridge.call(
-        lambda: _Server(sender, runner, bridge, is_async(handler), reports_memory, on_exit)
-    )
+    server = bridge.call(lambda: _Server(sender, runner, bridge, is_async(handler), setup, on_exit))
     bridge.run(server.requests.open(connection))
     before_expiry.append(server.report_soft_limit)
     if setup.reports_dropped_lines:

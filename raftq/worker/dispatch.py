@@ -24,6 +24,7 @@ from raftq.queue_options import OPTIONS
 from raftq.task_groups import cancel_all
 from raftq.worker import failures
 from raftq.worker.burst import Burst
+from raftq.worker.control import JobControl
 from raftq.worker.expiry import expiry, own_expiry
 from raftq.worker.health import QueueJobs, WorkerHealth
 from raftq.worker.jobs import (
@@ -39,6 +40,7 @@ from raftq.worker.jobs import (
     runs_alone,
 )
 from raftq.worker.logs import describe, escape, log
+from raftq.worker.monitoring import Monitoring
 from raftq.worker.recurring import ScheduleSender
 from raftq.worker.shutdown import ShutdownDeadline
 
@@ -133,6 +135,10 @@ class Job:
     """It has failed, and will expire before its next attempt."""
 
     @property
+    def control(self) -> JobControl:
+        return self.report.control
+
+    @property
     def name(self) -> str:
         """The name of its task, if it has one. That may come from the message."""
         return escape(self.options.name[:_NAME_LENGTH_MAX])
@@ -192,6 +198,10 @@ class Isolation(Protocol):
         """Whether the limit lets the message start now."""
         ...
 
+    def abort(self, message: BaseMessage) -> None:
+        """Pass an abort on to the job's process."""
+        ...
+
 
 def settle_span(message: BaseMessage, reason: Outcome) -> AbstractContextManager[None]:
     """The span of the ack or nack that follows a handler."""
@@ -246,6 +256,8 @@ class JobDispatcher:
         """Likewise for `job_dying`. They keep their keys."""
         self._in_handler: dict[BaseMessage, Job] = {}
         """The supervised jobs that have not ended. A nack of one is the application's own."""
+        self._monitoring: Monitoring | None = None
+        self._background: list[asyncio.Task[None]] = []
         self._is_stopping = False
         self._finished = asyncio.Event()
         self._error: Exception | None = None
@@ -263,13 +275,14 @@ class JobDispatcher:
 
     async def run(self) -> None:
         """Return after `stop`, or raise an error that reconnecting cannot cure."""
-        works = (self._open, self._follow_options)
-        background = [asyncio.create_task(self._stop_on_error(work)) for work in works]
+        self._run_in_background(self._open, self._follow_options)
         try:
             await self._finished.wait()
         finally:
             self._is_stopping = True
-            await cancel_all([*background, *self._running])
+            await cancel_all([*self._background, *self._running])
+            if self._monitoring is not None:
+                await self._monitoring.close(self._deadline.closing_seconds() / 2)
             seconds = self._deadline.closing_seconds()
             await asyncio.gather(
                 self._runner.close(seconds),
@@ -286,6 +299,9 @@ class JobDispatcher:
                 await asyncio.gather(*(consumer.close() for consumer in self._consumers))
         except TimeoutError:
             log.warning("the cluster did not respond; unacknowledged messages will be redelivered")
+
+    def _run_in_background(self, *works: Callable[[], Awaitable[None]]) -> None:
+        self._background += [asyncio.create_task(self._stop_on_error(work)) for work in works]
 
     async def _stop_on_error(self, work: Callable[[], Awaitable[None]]) -> None:
         try:
@@ -304,6 +320,7 @@ class JobDispatcher:
         await self._runner.open(self._schedule_soon, self._fail)
         if self._prepare is not None:
             await self._prepare()
+        await self._start_monitoring()
         if self._schedules is not None:
             await self._schedules.open()
         for consumer in self._consumers:
@@ -316,6 +333,16 @@ class JobDispatcher:
             await self._run_burst(self._burst)
         elif self._schedules is not None:
             await self._schedules.run()
+
+    async def _start_monitoring(self) -> None:
+        handler = self._policy.supervised
+        if handler is None or handler.monitor is None:
+            return
+        consumers = [each for each in self._consumers if isinstance(each, Consumer)]
+        interrupt = self._isolation.abort if self._isolation else lambda _: None
+        monitoring = self._monitoring = Monitoring(handler.monitor, consumers, interrupt)
+        self._run_in_background(monitoring.follow_aborts, monitoring.cancel_prefetched)
+        await monitoring.wait_until_ready()
 
     async def _run_burst(self, burst: Burst) -> None:
         """Raises: RaftqError for a tick that its queue refuses, but only after the other work is done."""
@@ -373,7 +400,12 @@ class JobDispatcher:
         if self._policy.supervised is not None:
             self._supervise(consumer, job)
         outcome: asyncio.Future[Outcome] | None = None
-        if options.is_lost:
+        if job.control.is_aborted:
+            job.confirm = None
+            job.time_limit = None
+            outcome = self._loop.create_future()
+            outcome.set_result(NOT_STARTED)
+        elif options.is_lost:
             job.confirm = None
             job.time_limit = None
             outcome = self._loop.create_future()
@@ -395,7 +427,9 @@ class JobDispatcher:
         own, of_queue = job.options.delivery_limit, _queue_limit(consumer)
         job.delivery_limit = min(own, of_queue or own) if own else of_queue
         self._in_handler[job.message] = job
-        if job.message.source.suspicion and not job.options.is_lost:
+        if self._monitoring is not None:
+            self._monitoring.begin(job.message, job.control)
+        if job.message.source.suspicion and not (job.options.is_lost or job.control.is_aborted):
             failures.log_return(job.label)
 
     async def _handle(
@@ -403,6 +437,8 @@ class JobDispatcher:
     ) -> None:
         message = job.message
         try:
+            if job.options.is_lost:
+                await self._is_aborted_suspect(message)
             if outcome is None and await self._confirm(consumer, message):
                 outcome = self._runner.start(job)
             reason = await self._counted(consumer, job, outcome) if outcome else NOT_STARTED
@@ -414,6 +450,8 @@ class JobDispatcher:
             self._fail(error)
         finally:
             self._in_handler.pop(message, None)
+            if self._monitoring is not None and not self._finished.is_set():
+                self._monitoring.forget(message)  # An abandoned job has yet to store its progress.
             self._dying.discard(job)
             if job in self._storing:
                 self._storing.remove(job)
@@ -425,7 +463,12 @@ class JobDispatcher:
                 self._finished.set()
 
     async def _confirm(self, consumer: PolledConsumer, suspect: BaseMessage) -> bool:
+        if await self._is_aborted_suspect(suspect):
+            return False
         return await consumer.start_suspect(suspect) and not self._is_stopping
+
+    async def _is_aborted_suspect(self, suspect: BaseMessage) -> bool:
+        return self._monitoring is not None and await self._monitoring.check_suspect(suspect)
 
     async def _counted(
         self, consumer: PolledConsumer, job: Job, outcome: asyncio.Future[Outcome]
@@ -436,6 +479,8 @@ class JobDispatcher:
             if job.time_limit is not None and await self._runner.is_stuck(job, outcome):
                 is_stuck = True
                 jobs.stuck += 1
+            # An aborted job must not be shown as cancelled while it is still running.
+            if is_stuck and not job.control.is_aborted:
                 self._count(jobs, job, "failed", began)
                 await self._fail_stuck(consumer, job)
                 await outcome  # It keeps its slot and its key.
@@ -449,12 +494,15 @@ class JobDispatcher:
         finally:
             jobs.running -= 1
             jobs.stuck -= is_stuck
-        if reason != NOT_STARTED:
+        if reason is not None and job.control.is_aborted:
+            self._count(jobs, job, "aborted", began)
+        elif reason != NOT_STARTED:
             self._count(jobs, job, "succeeded" if reason is None else "failed", began)
         return reason
 
     def _count(self, jobs: QueueJobs, job: Job, outcome: str, began: int) -> None:
-        setattr(self._stats, outcome, getattr(self._stats, outcome) + 1)
+        if outcome != "aborted":
+            setattr(self._stats, outcome, getattr(self._stats, outcome) + 1)
         elapsed_us = self._now() - began
         jobs.add(outcome, elapsed_us)
         if name := job.name:
@@ -477,7 +525,10 @@ class JobDispatcher:
         report = job.report if loss is None else JobReport()
         if (handler := self._policy.supervised) is not None:
             del self._in_handler[job.message]
-            has_failed = reason not in {None, NOT_STARTED}
+            if self._monitoring is not None and job.control.latest is not None:
+                has_succeeded = reason is None and job.own_nack is None
+                await self._monitoring.store_progress(job.message, has_succeeded=has_succeeded)
+            has_failed = reason not in {None, NOT_STARTED} and not job.control.is_aborted
             dead_reason = _dead_reason(consumer, job, report) if has_failed else ""
             ending = JobEnding(reason, dead_reason, report.details, loss, job.location)
             if (work := handler.job_ended(job.message, ending)) is not None:
@@ -485,6 +536,11 @@ class JobDispatcher:
                     self._free_slot_early(job)
                 problem = await self._store(consumer, job, work)
                 reason = problem or reason
+        if job.control.is_aborted and (reason is not None or job.own_nack is not None):
+            assert self._monitoring is not None
+            log.info("%s was aborted", job.label, extra=job.label.extra())
+            await self._monitoring.cancel(job.message)
+            return
         delay = self._next_delay(consumer, job, report, reason)
         if handler is not None and _log_ending(consumer, job, report, reason):
             await self._prepare_death(consumer, job, _last_error(job, reason), is_stuck=is_stuck)
@@ -503,6 +559,9 @@ class JobDispatcher:
         consumer = self._queues[message.queue]
         # Raise in the job. At the job's end, an invalid nack would stop the worker.
         check_nack(delay=how["delay"], reason=how["reason"], reject=how["reject"])
+        if job.control.is_aborted:  # It is cancelled instead, once it has stopped.
+            job.own_nack = how
+            return True
         delay = duration_us(how["delay"], "delay") / SECOND_US
         if job.own_nack is None:
             job.own_nack = how

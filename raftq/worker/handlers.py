@@ -18,6 +18,7 @@ from raftq.env.process import never_finalize
 from raftq.env.threads import is_patched, run_on_thread
 from raftq.parsing import Duration
 from raftq.worker.async_steps import AsyncSteps
+from raftq.worker.control import is_abort
 from raftq.worker.dispatch import NOT_STARTED, Job, Outcome
 from raftq.worker.failures import log_error
 from raftq.worker.hooks import Hooks, Lifespan
@@ -25,6 +26,7 @@ from raftq.worker.jobs import Postponed, allows_async_middleware, around_job, as
 from raftq.worker.loading import Handler, is_async
 from raftq.worker.locations import location_of
 from raftq.worker.logs import describe, enable_loggers, escape, log
+from raftq.worker.monitoring import ABORTED
 from raftq.worker.shutdown import flush_output
 from raftq.worker.threads import HandlerThreads
 
@@ -326,6 +328,8 @@ class HandlerRunner:
         self._end_fork(None, error, None)
         if error is None:
             return None
+        if is_abort(error, job.control):
+            return ABORTED
         if isinstance(error, Postponed):
             return NOT_STARTED
         if isinstance(error, asyncio.CancelledError) and self._is_closed:

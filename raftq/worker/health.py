@@ -14,7 +14,7 @@ from raftq.errors import RaftqError
 from raftq.observability.histogram import Histogram
 from raftq.worker.shutdown import ShutdownDeadline
 
-OUTCOMES: Final = ("succeeded", "failed", "abandoned")
+OUTCOMES: Final = ("succeeded", "failed", "abandoned", "aborted")
 
 _CHECK_INTERVAL_SECONDS: Final = 2.0
 _CHECK_SECONDS: Final = 5.0

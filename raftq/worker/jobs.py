@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -11,9 +11,11 @@ from raftq.client.api import QueueClient
 from raftq.client.consuming.scheduler import must_run_alone
 from raftq.client.message import BaseMessage
 from raftq.env.threads import run_on_thread
+from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks
 from raftq.worker.loading import Handler, NamedHandler, is_async
 from raftq.worker.logs import log
+from raftq.worker.monitoring import JobMonitor
 
 
 class ProcessDied(Exception):
@@ -60,6 +62,8 @@ class JobReport:
     """The job has asked to run again after this many seconds."""
     details: bytes | None = None
     """Passed on to `job_ended`, which may run in another process."""
+    control: JobControl = field(default_factory=JobControl, compare=False)
+    """Takes the job's progress while it runs, and brings its abort. Each process has its own."""
 
 
 class JobEnding(NamedTuple):
@@ -93,6 +97,8 @@ class SupervisedHandler(ABC):
     hooks = Hooks()
     """The application's own. They surround the worker's, wherever the jobs run."""
     allows_async_middleware = False
+    monitor: JobMonitor | None = None
+    """`open` sets it if the jobs can be aborted."""
 
     def is_async_job(self, name: str) -> bool:
         """Whether the handler only returns an awaitable for this job, and so needs no thread."""

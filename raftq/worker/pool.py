@@ -12,6 +12,8 @@ The worker keeps each message until its handler has ended, so a dead process los
 6. A process over `max_memory` finishes its handlers beside its replacement, but only while that at
    most doubles the number of processes. Otherwise each long job could keep one such process alive.
 7. A process that has subprocesses after a soft or hard time limit is replaced, which ends them.
+8. An aborted job is asked to stop, then interrupted, and at last killed with its process. That
+   process's other jobs first get as long to finish as at a shutdown. Rule 7 applies too.
 """
 
 import asyncio
@@ -28,11 +30,13 @@ from raftq.client.message import BaseMessage
 from raftq.env.service_output import count_dropped_by_child
 from raftq.errors import InvalidArgument, StaleReceipt
 from raftq.worker import channel
+from raftq.worker.control import Report
 from raftq.worker.dispatch import NOT_STARTED, Job, Killed, Outcome
 from raftq.worker.failures import log_loss
 from raftq.worker.handlers import CANCEL_SECONDS
 from raftq.worker.jobs import ProcessDied
 from raftq.worker.logs import FIELDS, escape, log
+from raftq.worker.monitoring import ABORTED
 from raftq.worker.process import HandlerProcess, describe_exit
 from raftq.worker.watchdog import ProcessWatchdog
 
@@ -49,6 +53,11 @@ _FAILED_STARTS_MAX: Final = 6
 _SLOW_START_SECONDS: Final = 30.0
 _EXIT_SECONDS: Final = 10.0
 _CULPRITS_MAX: Final = 10_000
+
+_ABORT_REPEAT_SECONDS: Final = 0.25
+_ABORT_FORCE_SECONDS: Final = 1.0
+"""A task that reports within this time stops at a point of its own choice."""
+_ABORT_KILL_SECONDS: Final = 6.0
 
 
 class ChildProcess(Protocol):
@@ -74,6 +83,8 @@ class _Call:
     may_leave_subprocesses: bool = False
     """A soft limit has expired, and it may be that of this call."""
     started_ns: int = 0
+    resumes_from: Report | None = None
+    """What it had reported when its last process died."""
     timer: asyncio.TimerHandle | None = None
 
 
@@ -276,8 +287,15 @@ class ProcessPool:
             case channel.FailedAt(number, location):
                 child.calls[number].job.location = location
                 return
+            case channel.Reported(number, progress):
+                if progress is not None and number in child.calls:
+                    child.calls[number].job.control.post(progress)
+                return
+            case channel.AskProgress(number) if number in child.calls:
+                self._spawn(self._send_progress(child, number, child.calls[number]))
             case channel.Done(number, reason, memory, report):
                 if report is not None:
+                    report.control = child.calls[number].job.control
                     child.calls[number].job.report = report
                 self._done(child, number, reason)
                 self._recycle(child, memory)
@@ -338,6 +356,48 @@ class ProcessPool:
             error = caught
         child.process.send(channel.SettleReply(request.request, error))
 
+    async def _send_progress(self, child: _Child, number: int, call: _Call) -> None:
+        report, listener = call.resumes_from, call.job.control.listener
+        try:
+            if report is None and listener is not None:
+                report = await listener.previous().get()
+        except Exception as error:
+            child.process.send(channel.PreviousProgress(number, None, error))
+        else:
+            child.process.send(channel.PreviousProgress(number, report))
+
+    # --- Aborting jobs -----------------------------------------------------------------------
+
+    def abort(self, message: BaseMessage) -> None:
+        for call in self._waiting:
+            if call.job.message is message and not call.outcome.done():
+                call.outcome.set_result(NOT_STARTED)
+        for child in self._children:
+            for number, call in child.calls.items():
+                if call.job.message is message:
+                    call.may_leave_subprocesses = True
+                    child.process.note_subprocesses()
+                    self._spawn(self._stop_aborted(child, number, call))
+        self._assign()
+
+    async def _stop_aborted(self, child: _Child, number: int, call: _Call) -> None:
+        """Apply rule 8."""
+        began = self._loop.time()
+        while not call.outcome.done() and not child.is_killed:
+            waited = self._loop.time() - began
+            child.process.send(channel.Abort(number, is_forced=waited >= _ABORT_FORCE_SECONDS))
+            if waited >= _ABORT_KILL_SECONDS:
+                self._retire(child)
+                self._assign()
+                has_others = any(not each.job.control.is_aborted for each in child.calls.values())
+                if not has_others or waited >= _ABORT_KILL_SECONDS + self._grace_seconds:
+                    log.warning(
+                        "killing the process of %s, which ignores its abort", call.job.label
+                    )
+                    child.is_responsive = True  # Its other jobs are not at fault.
+                    self._kill(child)
+            await asyncio.wait([call.outcome], timeout=_ABORT_REPEAT_SECONDS)
+
     # --- Ending processes --------------------------------------------------------------------
 
     def _overdue(self, child: _Child, number: int) -> None:
@@ -358,7 +418,7 @@ class ProcessPool:
 
     def _end_subprocesses(self, child: _Child) -> None:
         if child.process.note_subprocesses():
-            reason = "it has subprocesses after a time limit"
+            reason = "it has subprocesses after a time limit or an abort"
             log.info("replacing handler process %d: %s", child.process.pid, reason)
             self._retire(child)
 
@@ -421,7 +481,9 @@ class ProcessPool:
             if call.outcome.done():
                 continue
             is_only = started == [call]
-            if call.is_overdue and (is_clear or is_only):
+            if call.job.control.is_aborted:
+                call.outcome.set_result(ABORTED)
+            elif call.is_overdue and (is_clear or is_only):
                 self._blame(call, TimeoutError(call.job.overdue_reason))
             elif (is_only and not child.is_killed) or not call.job.is_unsettled(message):
                 self._blame(call, ProcessDied(f"the handler's process {ending}"))
@@ -430,6 +492,7 @@ class ProcessPool:
                 call.is_alone |= call.was_interrupted or (call.may_have_started and not is_clear)
                 call.may_have_started = True
                 call.was_interrupted, call.is_overdue = True, False
+                call.resumes_from = call.job.control.latest
                 reruns.append(call)
         self._waiting[:0] = reruns
 

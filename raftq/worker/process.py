@@ -22,6 +22,7 @@ from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument
 from raftq.worker.channel import Done, HandlerLoaded, ProcessChannel, RunHandler, Setup, Started
 from raftq.worker.hooks import Hooks
+from raftq.worker.jobs import SupervisedHandler
 from raftq.worker.loading import Handler
 from raftq.worker.recycling import ProcessLimits
 from raftq.worker.watchdog import ProcessWatchdog, descendants, kill, kill_session
@@ -80,6 +81,7 @@ def setup_for(
         limits,
         reports_dropped_lines=True,
         logs_to_stderr=is_raftq_command,
+        relays_control=isinstance(handler, SupervisedHandler),
     )
 
 

@@ -450,6 +450,16 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._collect()
         await self._gate.finish(suspect)
 
+    async def confirm_held(self, message: BaseMessage) -> bool:
+        """Internal: ask the queue whether this delivery still lasts. Raises: RaftqError."""
+        if not self.is_unsettled(message):
+            return False
+        try:
+            await self._settling.extend([message], self._visibility_us / SECOND_US)
+        except StaleReceipt:
+            return False
+        return True
+
     async def current_info(self) -> QueueInfo | None:
         """Internal: the queue's options as they are now, if the cluster can tell."""
         return await self._receiver.current_info(self._seconds) if self._receiver else None

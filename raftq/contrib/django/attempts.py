@@ -137,7 +137,8 @@ class Attempt:
         record.is_acked_early = self.settlement.is_acked
         if not backend.settings.federation:
             record.position = position_of(message)
-        may_be_retried = not (self.settlement.is_acked or self.settlement.is_rejected)
+        is_settled = self.settlement.is_acked or self.settlement.is_rejected
+        may_be_retried = not is_settled and not self._job_report.control.is_aborted
         if record.status == base.TaskResultStatus.FAILED and may_be_retried:
             limits = options.delivery_limit, backend.cluster.delivery_limit(record.queue_name)
             if not any(is_last_attempt(message, limit) for limit in limits):

@@ -40,10 +40,12 @@ from raftq.jobs.core.attempts import (
     refuse_generator,
     wait_for_newer_worker,
 )
+from raftq.jobs.core.monitor import ApplicationMonitor
 from raftq.jobs.core.note_writers import NoteWriters
 from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.workload import Workload
+from raftq.worker.control import JobControl
 from raftq.worker.flags import parse_function
 from raftq.worker.hooks import check_hook
 from raftq.worker.jobs import (
@@ -108,6 +110,7 @@ class TaskHandler(SupervisedHandler):
             self._results = ResultLog(client, TaskQueues(client, settings, settings.new_queue))
         if self.work is not None and isinstance(client, BaseClient):
             self._notes = NoteWriters(client, settings, self.work.queue_names, self.work.schedules)
+            self.monitor = ApplicationMonitor(client, settings, self.work.queue_names)
 
     async def close(self, seconds: float) -> None:
         if self._notes is not None:
@@ -176,11 +179,13 @@ class TaskHandler(SupervisedHandler):
         result, process = attempt.result, os.getpid()
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
         soft_limit = self.backend.settings.of_call(call).soft_time_limit
+        control = self._jobs[message].report.control
+        task = partial(call_within, soft_limit, result.task, *context)
         use_shared_loop()
         attempt.start()
         try:
-            returned = call_within(soft_limit, result.task, *context, *result.args, **result.kwargs)
-            value = _completed(returned)
+            returned = control.call(partial(task, *result.args, **result.kwargs))
+            value = _completed(returned, control)
         except BaseException as error:
             if is_abandoned(error):
                 self._jobs[message].attempt = None  # An abandoned task sends no signal.
@@ -240,15 +245,11 @@ class TaskHandler(SupervisedHandler):
             job.attempt.lose(loss, report)
 
 
-def _completed(value: object) -> object:
-    if inspect.isawaitable(value):  # A plain decorator around an async function.
-        value = async_to_sync(_awaited)(value)
+def _completed(value: object, control: JobControl) -> object:
+    if inspect.isawaitable(value):
+        value = async_to_sync(control.wait_for)(value)
     refuse_generator(value)
     return value
-
-
-async def _awaited(value: Awaitable[object]) -> object:
-    return await value
 
 
 @contextmanager

@@ -1,0 +1,150 @@
+"""Follows the log of aborts for a worker, and cancels each aborted job that nobody is running.
+
+Rules:
+1. A worker reads the log before its first job, and then follows it. So no job costs a request.
+2. A job that returns after a crash is looked up, because the worker may be behind.
+3. Every worker of a queue finishes its aborts. Whoever has begun one may have died.
+"""
+
+import asyncio
+from collections.abc import Callable, Container
+from contextlib import aclosing, suppress
+from typing import Final
+
+from raftq.backoff import Backoff
+from raftq.calls.aborts import AbortLog
+from raftq.calls.job_logs import JobRef, held_job, place_of
+from raftq.calls.seen import Place
+from raftq.client.held import Detail
+from raftq.client.message import BaseMessage
+from raftq.client.results import QueueSummary
+from raftq.endings import DELIVERY_LIMIT, TTL_EXPIRED
+from raftq.errors import QueueNotFound, RaftqError
+from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem
+from raftq.jobs.core.log_tail import LogTail
+
+_LOOK_SECONDS: Final = 1.0
+"""How often a worker looks for a log that does not exist yet."""
+_GRANTS_SECONDS: Final = 10.0
+_PATIENCE_SECONDS: Final = 2.0
+"""How long an outage may hold up the jobs of an application that may have no aborts at all."""
+_SWEEP_SECONDS: Final = Backoff(first=1.0, limit=15.0)
+
+
+class AbortWatch:
+    """Knows the aborts of jobs in `queues`. It raises no `RaftqError`."""
+
+    def __init__(self, log: AbortLog, queues: Container[str]) -> None:
+        self._log = log
+        self._client = log.client
+        self._queues = queues
+        self._tail = LogTail(log)
+        self._pending: dict[Place, JobRef] = {}
+        self._is_forbidden = False
+        self._is_missing = False
+        self._is_ready = asyncio.Event()
+        self._has_news = asyncio.Event()
+
+    async def wait_until_ready(self) -> None:
+        """Wait for the aborts so far. The log's group may be down while the queues work."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._client.timeout):
+                await self._is_ready.wait()
+
+    def is_aborted(self, message: BaseMessage) -> bool:
+        job = self._pending.get(place_of(message)) if self._pending else None
+        return job is not None and job == JobRef.of_message(message)
+
+    async def follow(self, on_abort: Callable[[], None]) -> None:
+        while True:
+            pause = _GRANTS_SECONDS
+            try:
+                self._is_forbidden = not await may_read(self._client, self._log.name)
+                if not self._is_forbidden:
+                    await self._read(await self._wait_for_log(), on_abort)
+            except RaftqError as error:
+                if error.retriable or isinstance(error, QueueNotFound):
+                    pause = _LOOK_SECONDS
+                else:
+                    warn_of_problem(self._log.name, error)
+            self._is_ready.set()
+            await asyncio.sleep(pause)
+
+    async def _wait_for_log(self) -> QueueSummary:
+        while True:
+            found = await self._log.find()
+            self._is_missing = found is None
+            if found is not None:
+                return found
+            self._is_ready.set()
+            await asyncio.sleep(_LOOK_SECONDS)
+
+    async def _read(self, found: QueueSummary, on_abort: Callable[[], None]) -> None:
+        for follow in False, True:
+            async with aclosing(self._tail.read(found, follow=follow)) as records:
+                async for record, _ in records:
+                    if record.job.place.queue in self._queues:
+                        self._pending[record.job.place] = record.job
+                        self._has_news.set()
+                        on_abort()
+            self._is_ready.set()
+
+    async def look_up(self, message: BaseMessage) -> bool:
+        """Apply rule 2."""
+        job = JobRef.of_message(message)
+        if job is None or self._is_forbidden:
+            return False
+        while True:
+            try:
+                async with asyncio.timeout(_PATIENCE_SECONDS if self._is_missing else None):
+                    return await self._log.record_of(job) is not None
+            except (RaftqError, TimeoutError) as error:
+                if self._is_missing or (isinstance(error, RaftqError) and not error.retriable):
+                    return False
+            await asyncio.sleep(_LOOK_SECONDS)
+
+    async def sweep(self) -> None:
+        """Apply rule 3."""
+        pauses = _SWEEP_SECONDS.pauses()
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(next(pauses) if self._pending else None):
+                    await self._has_news.wait()
+                pauses = _SWEEP_SECONDS.pauses()
+                await asyncio.sleep(next(pauses))  # The job's own worker is usually done by then.
+            self._has_news.clear()
+            for job in reversed(list(self._pending.values())):
+                if await self.finish(job) and self._pending.get(job.place) == job:
+                    del self._pending[job.place]
+
+    async def finish(self, job: JobRef) -> bool:
+        """Cancel the job unless a worker holds it, and return whether it can no longer run."""
+        try:
+            return await self._finish(job)
+        except RaftqError as error:
+            if not error.retriable:
+                warn_of_problem(job.place.queue, error)
+            return False
+
+    async def _finish(self, job: JobRef) -> bool:
+        queue = job.place.queue
+        held = await held_job(self._client, job)
+        if held is None:
+            return True
+        if held.detail.state == "in_flight":
+            return False
+        if held.detail.state == "dead":
+            if not _is_queues_death(held.detail):
+                return False
+            for permission in "manage", "send":
+                if not await is_granted(self._client, permission, queue):
+                    return False
+            await self._client.redrive(queue, offsets=[held.receipt])
+        return bool(await self._client.cancel(queue, held.receipt, ready=True))
+
+
+def _is_queues_death(detail: Detail) -> bool:
+    """Return whether the queue has made the job dead on its way back, and no worker has failed it."""
+    last = detail.attempts[-1] if detail.attempts else None
+    has_failed = last is not None and last.outcome in {"nacked", "rejected"} and bool(last.error)
+    return detail.reason in {DELIVERY_LIMIT, TTL_EXPIRED} and not has_failed

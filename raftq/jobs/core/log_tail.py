@@ -1,0 +1,108 @@
+"""Reads the log of aborts or of progress in order, and renews the records of jobs that can still run."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Container
+from contextlib import aclosing, suppress
+from typing import Final, Generic
+
+from raftq.calls.job_logs import JobLog, Record, held_job
+from raftq.client.ports import SECOND_US
+from raftq.client.results import QueueSummary
+from raftq.errors import AccessDenied, Conflict, OffsetOutOfRange, ProtocolError, RaftqError
+from raftq.jobs.core.log_access import may_read, warn_of_problem
+
+_RENEWAL_SECONDS_MAX: Final = 60.0
+_PASSES_PER_RETENTION: Final = 8
+
+
+class LogTail(Generic[Record]):
+    """A position in a log. It starts again in a log that is created again."""
+
+    def __init__(self, log: JobLog[Record]) -> None:
+        self._log = log
+        self._queue_id: int | None = None
+        self._position = 0
+
+    async def read(
+        self, found: QueueSummary, *, follow: bool
+    ) -> AsyncGenerator[tuple[Record, float]]:
+        """Yield each record with the time of its write. One at which the caller stops comes again.
+
+        Raises: RaftqError.
+        """
+        client = self._log.client
+        if found.id != self._queue_id:
+            self._queue_id = found.id
+            self._position = 0
+        while True:
+            start = self._position or "earliest"
+            reader = client.reader(found.name, partition=0, start=start, follow=follow)
+            try:
+                async for message in reader:
+                    if (record := self._log.decode(message)) is not None:
+                        yield record, message.source.log_time_us(message.offset) / SECOND_US
+                    self._position = message.offset + 1
+            except OffsetOutOfRange:
+                self._position = 0
+            except (AccessDenied, ProtocolError) as error:
+                # A record with an unknown key must not hide the later ones.
+                if reader.next_offset is None or not await may_read(client, found.name):
+                    raise
+                warn_of_problem(found.name, error)
+                self._position = reader.next_offset + 1
+            else:
+                return
+            finally:
+                await reader.close()
+
+
+class Renewal(Generic[Record]):
+    """Writes a record again once half of its retention has passed, if its job is still in one of `queues`."""
+
+    def __init__(self, log: JobLog[Record], queues: Container[str]) -> None:
+        self._log = log
+        self._queues = queues
+        self._tail = LogTail(log)
+        self.is_log_absent = False
+        """Whether the log was missing or forbidden at the last look."""
+
+    async def run(self) -> None:
+        pause = _RENEWAL_SECONDS_MAX
+        is_starting = True  # A worker that starts has more urgent work.
+        while True:
+            try:
+                found = await self._find()
+                retention = found.config.get("retain_seconds_us", 0) / SECOND_US if found else 0
+                if found and retention:
+                    pause = min(retention / _PASSES_PER_RETENTION, _RENEWAL_SECONDS_MAX)
+                    if not is_starting:
+                        await self._renew_older(found, retention / 2)
+            except RaftqError as error:
+                if not error.retriable:
+                    warn_of_problem(self._log.name, error)
+            is_starting = False
+            await asyncio.sleep(pause)
+
+    async def _find(self) -> QueueSummary | None:
+        is_allowed = await may_read(self._log.client, self._log.name)
+        found = await self._log.find() if is_allowed else None
+        self.is_log_absent = found is None
+        return found
+
+    async def _renew_older(self, found: QueueSummary, seconds: float) -> None:
+        clock = self._log.client._router.outside.clock  # noqa: SLF001 - the simulator replaces it.
+        newest = clock.wall() / SECOND_US - seconds
+        async with aclosing(self._tail.read(found, follow=False)) as records:
+            async for record, written_at in records:
+                if written_at > newest:
+                    return
+                if not record.has_ended and record.job.place.queue in self._queues:
+                    await self._renew(found, record)
+
+    async def _renew(self, found: QueueSummary, record: Record) -> None:
+        if await held_job(self._log.client, record.job) is None:
+            return
+        latest, version = await self._log.read(record.job.place)
+        if latest == record:
+            with suppress(Conflict):  # A newer record needs no renewal.
+                await self._log.write(found, record, version=version)

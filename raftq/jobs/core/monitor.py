@@ -1,0 +1,85 @@
+"""Gives a worker its application's aborts and progress."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from raftq.calls.aborts import abort_log
+from raftq.calls.job_logs import PREFIX_LABEL, Application, JobRef, labeled_prefix
+from raftq.calls.progress import progress_log
+from raftq.client.client import BaseClient
+from raftq.client.message import BaseMessage
+from raftq.errors import RaftqError
+from raftq.jobs.core.abort_watch import AbortWatch
+from raftq.jobs.core.log_access import is_granted
+from raftq.jobs.core.log_tail import Renewal
+from raftq.jobs.core.progress_store import AttemptProgress, CheckedLog
+from raftq.jobs.core.settings import Settings
+from raftq.task_groups import together
+
+
+def application_with(settings: Settings) -> Application:
+    options = settings.new_results_log(has_encrypted_queue=False)
+    return Application(settings.queue_prefix, options["encrypted"], settings.queues_with_keys)
+
+
+class ApplicationMonitor:
+    """A `JobMonitor` for the jobs in these queues of an application."""
+
+    def __init__(
+        self, client: BaseClient[Any], settings: Settings, queue_names: Sequence[str]
+    ) -> None:
+        queues = [settings.queue(name) for name in queue_names]
+        application = application_with(settings)
+        aborts = abort_log(client, application)
+        progress = progress_log(client, application)
+        self._client = client
+        self._prefix = application.prefix
+        self._queues = queues
+        self._aborts = AbortWatch(aborts, queues)
+        self._abort_renewal = Renewal(aborts, queues)
+        self._progress = CheckedLog(progress)
+        self._progress_renewal = Renewal(progress, queues)
+        self.is_aborted = self._aborts.is_aborted
+        self.look_up = self._aborts.look_up
+
+    async def run(self, on_abort: Callable[[], None]) -> None:
+        await together(
+            [
+                self._aborts.follow(on_abort),
+                self._aborts.sweep(),
+                self._abort_renewal.run(),
+                self._progress_renewal.run(),
+            ]
+        )
+
+    async def wait_until_ready(self) -> None:
+        for name in self._queues:
+            with suppress(RaftqError):
+                await self._label(name)
+        await self._aborts.wait_until_ready()
+
+    async def _label(self, name: str) -> None:
+        """Tell tools the prefix. They would otherwise write an abort to a log that no worker reads."""
+        labeled = labeled_prefix(await self._client.get_queue(name)) or ""
+        if labeled != self._prefix and await is_granted(self._client, "manage", name):
+            await self._client.update_labels(name, {PREFIX_LABEL: self._prefix})
+
+    async def cancel(self, message: BaseMessage) -> None:
+        await self._aborts.finish(_job_in(message))
+
+    def progress_store(
+        self, message: BaseMessage, is_held: Callable[[], Awaitable[bool]]
+    ) -> AttemptProgress:
+        return AttemptProgress(self._progress, _job_in(message), is_held)
+
+    def may_have_progress(self, message: BaseMessage) -> bool:
+        """A first delivery has none, unless it follows a redrive or a restore."""
+        has_log = self._progress.is_used or not self._progress_renewal.is_log_absent
+        return message.delivery_count > 1 or has_log
+
+
+def _job_in(message: BaseMessage) -> JobRef:
+    job = JobRef.of_message(message)
+    assert job is not None, "only a call is aborted or reports progress"
+    return job

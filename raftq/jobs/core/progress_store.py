@@ -1,0 +1,124 @@
+"""Reads and writes the progress of a worker's jobs.
+
+Rules:
+1. Each write names the version that it replaces.
+2. An attempt replaces another's record only if the queue confirms, after that record was read, that the
+   attempt still holds the job. Counts of deliveries cannot order attempts: a redrive or a restore resets them.
+3. Nothing of a job in an encrypted queue is written to a log that is not encrypted.
+4. A job runs without a log that its worker may not use. But an outage never passes for "no progress",
+   which would start a long job over.
+"""
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable
+
+from raftq.calls.job_logs import JobRef
+from raftq.calls.progress import ProgressLog, ProgressRecord
+from raftq.client.results import QueueSummary
+from raftq.errors import Conflict, InvalidArgument, QueueNotFound, RaftqError
+from raftq.jobs.core.log_access import warn_of_problem
+from raftq.worker.control import Report
+
+
+class CheckedLog:
+    """The log of progress, which is checked once for each queue. Its methods raise `RaftqError`."""
+
+    def __init__(self, log: ProgressLog) -> None:
+        self.name = log.name
+        self.read = log.read
+        self._log = log
+        self._checked: dict[str, QueueSummary] = {}
+
+    @property
+    def is_used(self) -> bool:
+        return bool(self._checked)
+
+    async def write(self, record: ProgressRecord, version: int | None) -> int | None:
+        queue = record.job.place.queue
+        try:
+            return await self._log.write(await self._provide(queue), record, version=version)
+        except QueueNotFound:  # The second try creates the log again.
+            self._checked.clear()
+        return await self._log.write(await self._provide(queue), record, version=None)
+
+    async def _provide(self, name: str) -> QueueSummary:
+        if name not in self._checked:
+            queue = await self._log.client.get_queue(name)
+            found = await self._log.provide(queue)
+            if queue.config.get("encrypted") and not found.config.get("encrypted"):
+                raise InvalidArgument(
+                    f"it was created without encryption, but the queue {name!r} is encrypted; "
+                    "delete that log, or use another queue_prefix"
+                )
+            self._checked[name] = found
+        return self._checked[name]
+
+
+class AttemptProgress:
+    """The `ProgressStore` of one attempt."""
+
+    def __init__(
+        self, log: CheckedLog, job: JobRef, is_held: Callable[[], Awaitable[bool]]
+    ) -> None:
+        self._log = log
+        self._job = job
+        self._is_held = is_held
+        self._attempt = secrets.token_hex(8)
+        self._turn = asyncio.Lock()
+        self._version: int | None = None
+        self._previous: Report | None = None
+        self._knows_previous = False
+        self._is_superseded = False
+
+    async def previous(self) -> Report | None:
+        async with self._turn:
+            try:
+                if not self._knows_previous:
+                    await self._read()
+            except RaftqError as error:
+                self._warn_or_raise(error)
+        return self._previous
+
+    async def write(self, report: Report, *, has_ended: bool) -> None:
+        done, of, cursor = report
+        record = ProgressRecord(
+            job=self._job,
+            has_ended=has_ended,
+            attempt=self._attempt,
+            done=done,
+            of=of,
+            cursor=cursor,
+        )
+        async with self._turn:
+            try:
+                await self._write(record)
+            except RaftqError as error:
+                self._warn_or_raise(error)
+
+    def _warn_or_raise(self, error: RaftqError) -> None:
+        """Apply rule 4."""
+        if error.retriable:
+            raise error
+        warn_of_problem(self._log.name, error)
+
+    async def _write(self, record: ProgressRecord) -> None:
+        while not self._is_superseded:
+            try:
+                self._version = await self._log.write(record, self._version)
+            except Conflict:
+                stored, version = await self._read()
+                is_own = stored is not None and stored.attempt == self._attempt
+                self._is_superseded = not is_own and not await self._is_held()
+                self._version = version
+            else:
+                self._knows_previous = True
+                return
+
+    async def _read(self) -> tuple[ProgressRecord | None, int | None]:
+        stored, version = await self._log.read(self._job.place)
+        is_first_read = not self._knows_previous
+        self._knows_previous = True
+        if is_first_read and stored and stored.job == self._job and stored.attempt != self._attempt:
+            self._previous = stored.done, stored.of, stored.cursor
+        return stored, version

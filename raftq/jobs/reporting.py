@@ -1,0 +1,107 @@
+"""Checks what a task reports, and gives it what its earlier attempts have reported."""
+
+import json
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from decimal import Decimal
+from numbers import Integral, Real
+from typing import Any, Final
+
+from raftq.calls.progress import Progress
+from raftq.client.options import shown
+from raftq.errors import InvalidArgument
+from raftq.limits import KIB
+from raftq.worker.control import JobControl, Report
+
+CURSOR_BYTES_MAX: Final = 64 * KIB
+_CURSOR_DEPTH_MAX: Final = 32
+_AMOUNT_LIMIT: Final = 2**63
+_SHORT_TEXT_LENGTH: Final = CURSOR_BYTES_MAX // 16
+"""Such a text fits even if JSON escapes every character."""
+
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
+
+
+class Reporter:
+    """One attempt's progress. `check_blocking` raises if this thread must not wait for the cluster."""
+
+    __slots__ = ("_check_blocking", "_control", "_is_known", "_previous")
+
+    def __init__(
+        self, control: JobControl | None = None, check_blocking: Callable[[], None] = lambda: None
+    ) -> None:
+        self._control = control or JobControl()
+        self._check_blocking = check_blocking
+        self._previous: Progress | None = None
+        self._is_known = False
+
+    def report(self, done: float, of: float | None, cursor: Any) -> None:
+        total = None if of is None else _amount(of, "of")
+        self._control.post((_amount(done, "done"), total, _checked_cursor(cursor)))
+        self._control.raise_if_aborted()
+
+    def previous(self) -> Progress | None:
+        if not self._is_known and (listener := self._control.listener) is not None:
+            self._check_blocking()
+            self.remember(listener.previous().result())
+        return self._previous
+
+    async def previous_async(self) -> Progress | None:
+        if not self._is_known and (listener := self._control.listener) is not None:
+            self.remember(await listener.previous().get())
+        return self._previous
+
+    def remember(self, report: Report | None) -> None:
+        self._previous = progress_in(report)
+        self._is_known = True
+
+
+def progress_in(report: Report | None) -> Progress | None:
+    if report is None:
+        return None
+    done, of, cursor = report
+    return Progress(done, of, _copy(cursor, 0))
+
+
+def _amount(value: Any, name: str) -> float:
+    if type(value) in {int, float} and 0 <= value < _AMOUNT_LIMIT:
+        return value  # type: ignore[no-any-return]
+    if isinstance(value, Real | Decimal) and not isinstance(value, bool):
+        number = int(value) if isinstance(value, Integral) else float(value)
+        if 0 <= number < _AMOUNT_LIMIT:
+            return number
+    raise InvalidArgument(f"{name} is a number from 0 to 2**63, not {shown(value)}")
+
+
+def _checked_cursor(cursor: Any) -> Any:
+    """Return a copy, because the task may change a list or a dict before the report is stored."""
+    kind = type(cursor)
+    if cursor is None or (kind is int and abs(cursor) < _AMOUNT_LIMIT):
+        return cursor
+    if kind is str and len(cursor) <= _SHORT_TEXT_LENGTH:
+        return cursor
+    copy = _copy(cursor, 0)
+    with suppress(ValueError):  # An integer has too many digits.
+        if len(_ENCODER.encode(copy)) <= CURSOR_BYTES_MAX:
+            return copy
+    raise InvalidArgument(
+        f"a cursor has at most {CURSOR_BYTES_MAX} bytes of JSON; store the data elsewhere and "
+        "report a reference"
+    )
+
+
+def _copy(value: Any, depth: int) -> Any:
+    kind = type(value)
+    if value is None or kind in {str, int, bool} or (kind is float and math.isfinite(value)):
+        return value
+    if depth >= _CURSOR_DEPTH_MAX:
+        raise InvalidArgument(f"a cursor has at most {_CURSOR_DEPTH_MAX} levels")
+    if kind is list:
+        return [_copy(each, depth + 1) for each in value]
+    if kind is dict and all(type(key) is str for key in value):
+        return {key: _copy(each, depth + 1) for key, each in value.items()}
+    raise InvalidArgument(
+        f"the cursor has a {kind.__name__} that JSON would change or refuse; use text, finite "
+        "numbers, lists, and dicts with keys of text"
+    )

@@ -1,0 +1,133 @@
+"""The dispatcher's side of aborts and progress. It runs on the client's thread.
+
+A queue cancels only a waiting message. So once an aborted job has stopped, it is requeued with a
+delay, and then cancelled. After a crash between the two, the log of aborts still names it.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
+
+from raftq.client.consuming.consumer import Consumer
+from raftq.client.message import BaseMessage
+from raftq.worker.control import JobControl
+from raftq.worker.logs import log
+from raftq.worker.progress import ProgressStore, ProgressWriter
+
+ABORTED: Final = "the job was aborted"
+"""The outcome of a handler that an abort has stopped."""
+
+_REQUEUE_SECONDS: Final = 30.0
+_LAST_REPORT_SECONDS: Final = 10.0
+"""An outage of the log of progress holds up the end of an attempt for at most this long."""
+
+
+class JobMonitor(Protocol):
+    """Knows an application's aborts, and stores its progress. It raises no `RaftqError`."""
+
+    async def run(self, on_abort: Callable[[], None]) -> None:
+        """Follow the aborts until it is cancelled."""
+        ...
+
+    async def wait_until_ready(self) -> None: ...
+
+    def is_aborted(self, message: BaseMessage) -> bool:
+        """Answer from what it has read so far."""
+        ...
+
+    async def look_up(self, message: BaseMessage) -> bool:
+        """Ask the cluster whether the job is aborted."""
+        ...
+
+    async def cancel(self, message: BaseMessage) -> None:
+        """Cancel an aborted job that is back in its queue."""
+        ...
+
+    def progress_store(
+        self, message: BaseMessage, is_held: Callable[[], Awaitable[bool]]
+    ) -> ProgressStore: ...
+
+
+class _Attempt(NamedTuple):
+    control: JobControl
+    writer: ProgressWriter
+
+
+class Monitoring:
+    """`interrupt` is called for each running job that is aborted, after its control."""
+
+    def __init__(
+        self,
+        monitor: JobMonitor,
+        consumers: Iterable[Consumer[Any]],
+        interrupt: Callable[[BaseMessage], None],
+    ) -> None:
+        self._monitor = monitor
+        self._consumers = {consumer.feed.queue: consumer for consumer in consumers}
+        self._interrupt = interrupt
+        self._loop = asyncio.get_running_loop()
+        self._attempts: dict[BaseMessage, _Attempt] = {}
+        self._prefetched = asyncio.Queue[BaseMessage]()
+        """Aborted jobs that were taken out of a consumer's buffer."""
+        self.wait_until_ready = monitor.wait_until_ready
+
+    async def follow_aborts(self) -> None:
+        await self._monitor.run(self._apply_aborts)
+
+    async def cancel_prefetched(self) -> None:
+        """Such a job could otherwise wait for as long as its key or a slot is taken."""
+        while True:
+            await self.cancel(await self._prefetched.get())
+
+    def _apply_aborts(self) -> None:
+        for message, attempt in list(self._attempts.items()):
+            if not attempt.control.is_aborted and self._monitor.is_aborted(message):
+                attempt.control.abort()
+                self._interrupt(message)
+        for consumer in self._consumers.values():
+            for message in consumer.feed.buffer.remove(self._monitor.is_aborted):
+                self._prefetched.put_nowait(message)
+
+    def begin(self, message: BaseMessage, control: JobControl) -> None:
+        writer = ProgressWriter(control, partial(self._open_store, message), self._loop)
+        control.listener = writer
+        self._attempts[message] = _Attempt(control, writer)
+        if self._monitor.is_aborted(message):
+            control.abort()
+
+    def _open_store(self, message: BaseMessage) -> ProgressStore:
+        is_held = partial(self._consumers[message.queue].confirm_held, message)
+        return self._monitor.progress_store(message, is_held)
+
+    async def check_suspect(self, message: BaseMessage) -> bool:
+        """Return whether a job that returns after a crash is aborted. This worker may not know yet."""
+        control = self._attempts[message].control
+        if not control.is_aborted and await self._monitor.look_up(message):
+            control.abort()
+        return control.is_aborted
+
+    async def store_progress(self, message: BaseMessage, *, has_succeeded: bool) -> None:
+        await self._close_writer(message, _LAST_REPORT_SECONDS, has_ended=has_succeeded)
+
+    async def _close_writer(self, message: BaseMessage, seconds: float, *, has_ended: bool) -> None:
+        if not await self._attempts[message].writer.close(seconds, has_ended=has_ended):
+            log.warning("the last progress of %r was not stored in time", message)
+
+    def forget(self, message: BaseMessage) -> None:
+        attempt = self._attempts.pop(message)
+        attempt.control.listener = None  # A cycle would keep the message until a collection.
+
+    async def cancel(self, message: BaseMessage) -> None:
+        """End an aborted job that is not running."""
+        consumer = self._consumers[message.queue]
+        if consumer.is_unsettled(message):
+            await consumer.settle_nack(
+                [message], delay=_REQUEUE_SECONDS, reason="", count=False, reject=False
+            )
+        await self._monitor.cancel(message)
+
+    async def close(self, seconds: float) -> None:
+        """Store the progress of abandoned jobs, before other workers can get them."""
+        closing = [self._close_writer(each, seconds, has_ended=False) for each in self._attempts]
+        await asyncio.gather(*closing)
