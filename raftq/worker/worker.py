@@ -11,14 +11,17 @@ from raftq.client.api import ClientOptions, QueueClient
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.message import BlockingMessage, BridgedSettler
 from raftq.client.client import BaseClient
+from raftq.client.consuming.new_subscription import describe_new, is_missing
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH
+from raftq.client.consuming.receive import Receiver
 from raftq.client.lifetime import announce_outages
 from raftq.client.message import Message, Settler, WrapSettler
 from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.client.transport.queue_info import QueueInfo
 from raftq.env.network import parse_address
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, RaftqError
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
 from raftq.federation.polled import WorkerClient
@@ -26,7 +29,7 @@ from raftq.filters import Filter, encode_filter
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.parsing import Duration, Size
 from raftq.platforms import require_posix
-from raftq.task_groups import cancel_all
+from raftq.task_groups import cancel_all, together
 from raftq.worker.burst import Burst
 from raftq.worker.dispatch import (
     DispatchOptions,
@@ -49,6 +52,7 @@ from raftq.worker.health import WorkerHealth
 from raftq.worker.hooks import Hook, Hooks, Middleware
 from raftq.worker.jobs import SupervisedHandler, WorkerFacts, allows_async_middleware, runs_alone
 from raftq.worker.loading import check_handler, is_async
+from raftq.worker.logs import log
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, suits_main_thread
 from raftq.worker.pool import ProcessPool
 from raftq.worker.process import pickled, setup_for
@@ -343,6 +347,9 @@ class Worker:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(runner.close, 0)
             client, consumers = self._connect(bridge, stack)
+            if self._processes is not None or self._schedules:
+                connecting = asyncio.create_task(_connect_early(client))
+                stack.push_async_callback(cancel_all, [connecting])
             sender = None
             if self._schedules:
                 sender = ScheduleSender(
@@ -366,6 +373,8 @@ class Worker:
                 self._running = None
 
     async def _open_handler(self, client: QueueClient[Any]) -> None:
+        if isinstance(client, WorkerClient):  # Its consumers open through the members' clients.
+            await together(self._announce_subscription(client, queue) for queue in self._queues)
         if self._policy.supervised is None:
             return
         has_processes = self._processes is not None
@@ -379,6 +388,13 @@ class Worker:
         options = self._consumer_options
         wanted = encode_filter(options["filter"])
         return TickFilterWarning(self._queues, options["subscription"], wanted)
+
+    async def _announce_subscription(self, client: QueueClient[Any], queue: str) -> None:
+        """Warn if consuming the queue will create the worker's subscription."""
+        subscription = self._consumer_options["subscription"]
+        if await is_missing(client, queue, subscription):
+            has_filter = self._consumer_options.get("filter") is not None
+            log.warning("subscribing: %s", describe_new(queue, subscription, has_filter=has_filter))
 
     def _burst(self, client: QueueClient[Any]) -> Burst | None:
         if not self._is_burst:
@@ -398,6 +414,7 @@ class Worker:
         if self._cluster_options is None:
             kind: type[Any] = BlockingMessage if is_blocking else Message
             client = _Client(url, kind, wrap, **options)
+            client.before_consuming = self._announce_subscription
             announce_outages(client)
             stack.push_async_callback(client.close)
             self._watch(partial(client.look_up, self._queues[0]), stack)
@@ -419,9 +436,25 @@ class Worker:
 
 
 class _Client(BaseClient[Any]):
+    before_consuming: Callable[[QueueClient[Any], str], Awaitable[None]]
+    """Called with a queue once the cluster has responded, and before the first receive."""
+
+    async def _receiver(
+        self, queue: str, subscription: str, settler: Settler, *, refresh: bool = False
+    ) -> tuple[Receiver[Any], QueueInfo]:
+        opened = await super()._receiver(queue, subscription, settler, refresh=refresh)
+        await self.before_consuming(self, queue)
+        return opened
+
     async def look_up(self, queue: str) -> object:
         """Needs a quorum, unlike a consumer's lookups, which fall back on the cache."""
         return await self._router.current_queue(queue, self._seconds)
+
+
+async def _connect_early(client: QueueClient[Any]) -> None:
+    """Connect while processes and schedules start, so that a missing cluster is announced at once."""
+    with suppress(RaftqError):  # The first request reports it.
+        await client.connect()
 
 
 def _unwrapped(settler: Settler) -> Settler:
