@@ -340,7 +340,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Messages of {{ $labels.queue }} matched no subscription's filter, so no consumer gets them. Change a filter with raftq queue update-subscription. Run raftq queue describe."
+          summary: "Messages of {{ $labels.queue }} matched no subscription's filter, so no consumer gets them. Run raftq queue describe, and correct a filter with raftq queue update-subscription."
 
       - alert: RaftqKeysNearLimit
         expr: max by (job, queue) (raftq_queue_key_limit_ratio) > 0.8

@@ -67,7 +67,7 @@ def test_a_policy_matches_exact_strings(site, name, suffix):
     assert "Tags" not in sqs.list_queue_tags(QueueUrl=queue)
 
 
-def test_a_policy_never_changes(sqs, name):
+def test_sqs_calls_do_not_change_a_policy(sqs, name):
     create(sqs, name)
     billing = create(sqs, f"{name}~billing", FilterPolicy={"type": ["a", "b"]})
     assert create(sqs, f"{name}~billing", FilterPolicy={"type": ["b", "a"]}) == billing
@@ -75,7 +75,7 @@ def test_a_policy_never_changes(sqs, name):
     for subscription, policy in (("billing", {"type": ["a"]}), ("billing", {}), ("all", PAID)):
         with refused("QueueAlreadyExists"):
             create(sqs, f"{name}~{subscription}", FilterPolicy=policy)
-    with pytest.raises(ClientError, match="never changes"):
+    with pytest.raises(ClientError, match="update-subscription"):
         sqs.set_queue_attributes(QueueUrl=billing, Attributes={"FilterPolicy": "{}"})
     with pytest.raises(ClientError, match="orders~billing"):
         create(sqs, name, FilterPolicy=PAID)

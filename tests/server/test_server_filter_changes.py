@@ -246,7 +246,7 @@ def test_an_interrupted_change_serves_consumers_and_is_finished_unasked(
     world.until(lambda: filters(world) == [encode_filter(wanting("b"))] * 6)
 
 
-def test_leaders_stop_comparing_filters_that_agree(world, monkeypatch):
+def test_leaders_stop_comparing_filters_that_agree(monkeypatch):
     async def scenario(client):
         await create_topic(client, partitions=3)
         await change(client, "b")
@@ -256,7 +256,8 @@ def test_leaders_stop_comparing_filters_that_agree(world, monkeypatch):
         await asyncio.sleep(10)
         assert await drain(client) == "b" * 6
 
-    world.carry_out(scenario)
+    with World("n1", groups=3) as world:  # With more nodes, new leaders would compare them again.
+        world.carry_out(scenario)
 
 
 def test_a_lost_group_prevents_a_change_and_restarts_with_the_newest_filter():

@@ -1,5 +1,6 @@
 """The `raftq queue` commands for subscriptions, cursors and scheduled messages."""
 
+from contextlib import suppress
 from typing import Annotated
 
 import typer
@@ -23,10 +24,12 @@ from raftq.cli.framework.output import (
     printing_client_warnings,
 )
 from raftq.cli.framework.tables import print_table
+from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.client import AsyncClient
 from raftq.client.filter_text import filter_as_json, filter_as_text, parse_filter_flags
 from raftq.client.results import SubscriptionCounts
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, RaftqError
+from raftq.filters import Filter, decode_filter
 from raftq.plurals import counted
 
 SubscriptionArgument = Annotated[
@@ -53,7 +56,7 @@ def subscribe(
 ) -> None:
     """Create a subscription, which gets every message that matches its filter, if it has one.
 
-    An existing one is left unchanged, and giving it another filter is an error.
+    An existing one is left unchanged. To give it another filter, use `raftq queue update-subscription`.
 
     ```
     raftq queue subscribe orders billing
@@ -67,7 +70,7 @@ def subscribe(
         start = "earliest" if wanted is None else "latest"
     first = read_start(start)
 
-    async def work(client: AsyncClient) -> None:
+    async def work(client: AsyncClient) -> Filter | None:
         has_options = wanted is None and (first != "earliest" or expires_after is not None)
         if has_options and subscription in (await client.describe_queue(name)).subscriptions:
             text = f"{subscription} exists already, so --start and --expires-after are ignored"
@@ -75,15 +78,29 @@ def subscribe(
         await client.subscribe(
             name, subscription, start=first, expires_after=expires_after, filter=wanted
         )
+        return wanted and await _present_filter(client, name, subscription, wanted)
 
     with printing_client_warnings(as_json=as_json):
-        with_client(servers, work)
+        present = with_client(servers, work)
     text = f"{subscription} is subscribed to {name}"
     fields: dict[str, object] = {"name": name, "subscription": subscription, "subscribed": True}
-    if wanted is not None:
-        text += f", for messages with {filter_as_text(wanted)}"
-        fields["filter"] = filter_as_json(wanted)
+    if present is not None:
+        text += f", for messages with {filter_as_text(present)}"
+        fields["filter"] = filter_as_json(present)
     print_result(as_json, text, **fields)
+
+
+async def _present_filter(
+    client: AsyncClient, name: str, subscription: str, declared: Filter
+) -> Filter:
+    """Return the filter in force, since a former one is accepted too. A group that is down fails nothing."""
+    router = client._router  # noqa: SLF001
+    with suppress(RaftqError):
+        if found := await changed_filter(
+            router, name, subscription, partition=0, seconds=router.allow(2.0)
+        ):
+            return decode_filter(found["filter"])
+    return declared
 
 
 def unsubscribe(
