@@ -4,6 +4,7 @@ import asyncio
 import itertools
 from collections import ChainMap, Counter
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from raftq.client.encryption import Keyring
@@ -14,9 +15,11 @@ from raftq.sim.backups.sites import Sites
 from raftq.sim.bounds import is_deep
 from raftq.sim.checks.coverage import (
     APPENDS,
+    CHANGED_FILTERS,
     DEEP,
     EFFECTS,
     ERASURE,
+    FILTER_CHANGE,
     FILTERING,
     GRANTS,
     LIMITS,
@@ -62,6 +65,8 @@ FILTER_TURNS: Final = (*(False, True) * 6, False)
 """The other runs keep the paths tested that a partition leaves with its first filter."""
 WAKES_ONE_IN: Final = 3
 """The first wake raises a group's feature level, so the other runs keep the lower levels tested."""
+FILTER_CHANGE_TURNS: Final = (*(False, True) * 4, *(False,) * 5)
+"""These are some of `FILTER_TURNS`. The others keep filters tested in logs of level 7."""
 ERASE_SECONDS: Final = 12
 FOCUSED_ERASE_SECONDS: Final = 4
 """Each round takes snapshots in every group, so a short period makes a run much slower."""
@@ -85,6 +90,8 @@ class Crossing(NamedTuple):
     """The nodes' period for erasure in seconds, or 0."""
     has_filters: bool = False
     """Whether the main workload and the samples have filtered subscriptions, and a topic is added."""
+    changes_filters: bool = False
+    """Whether those filters are replaced now and then."""
     is_deep: bool = False
     """Whether the bounds are small, and queues are added that go beyond them."""
     has_wakes: bool = False
@@ -102,6 +109,7 @@ def draw_crossing(seed: int) -> Crossing:
         scales=seed % SCALING_EVERY == 0,
         erase_within=ERASE_SECONDS if workload == REMOVAL and _erases(seed) else 0,
         has_filters=FILTER_TURNS[seed % len(FILTER_TURNS)],
+        changes_filters=FILTER_CHANGE_TURNS[seed % len(FILTER_CHANGE_TURNS)],
         is_deep=is_deep(seed),
         has_wakes=generator(seed, "has wakes").randrange(WAKES_ONE_IN) == 0,
     )
@@ -118,6 +126,7 @@ def draw_focused_crossing(seed: int, workload: str) -> Crossing:
         is_thorough=True,
         erase_within=0,
         has_filters=False,
+        changes_filters=False,
         is_deep=False,
         has_wakes=False,
     )
@@ -144,6 +153,9 @@ def _allows(seed: int, pair: Pair) -> bool:
     if (pair.subject in WITH_FILTERS or pair.action == FILTERING) and not crossing.has_filters:
         return False
     if (pair.subject == WAKES or pair.action == WAKING) and not crossing.has_wakes:
+        return False
+    needs_changes = pair.subject == CHANGED_FILTERS or pair.action == FILTER_CHANGE
+    if needs_changes and not crossing.changes_filters:
         return False
     if pair.subject == DEEP and not crossing.is_deep:
         return False
@@ -191,10 +203,18 @@ class Crossings:
         self._cluster = cluster
         self._crossing = crossing
         self._choose = generator(seed, "copies")
-        samples = FilteredSampleLoad if crossing.has_filters else SampleLoad
+        filtered = partial(FilteredSampleLoad, changes_filters=crossing.changes_filters)
+        samples = filtered if crossing.has_filters else SampleLoad
         self._loads: list[SideLoad] = [samples(cluster, generator(seed, "samples"))]
         if crossing.has_filters:
-            self._loads.append(TopicLoad(cluster, generator(seed, "topic"), pace=crossing.pace))
+            self._loads.append(
+                TopicLoad(
+                    cluster,
+                    generator(seed, "topic"),
+                    pace=crossing.pace,
+                    changes_filters=crossing.changes_filters,
+                )
+            )
         if crossing.is_deep:
             self._loads.append(DeepLoad(cluster, generator(seed, "deep"), pace=crossing.pace))
         key_logs = KeyLogs()

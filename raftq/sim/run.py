@@ -338,6 +338,7 @@ class _Run:
             limits=plan.limits,
             ready_cancels=draws_cancels and has_ready_cancels(seed),
             filters=plan.crossing is not None and plan.crossing.has_filters,
+            changes_filters=plan.crossing is not None and plan.crossing.changes_filters,
             pace=CROSSING_PACE if plan.crossing else 1.0,
         )
         self.nemesis = Nemesis(loop, self.cluster, generator(seed, "nemesis"))

@@ -9,6 +9,7 @@ from raftq import levels
 from raftq.filters import Exact, Matcher, encode_filter
 from raftq.queue.producing import filtering
 from raftq.queue.state.subscription import Subscription
+from raftq.server.subscriptions import filter_changes
 from raftq.sim.checks import coverage
 from raftq.sim.checks.coverage import ON_A_COPY, Pair
 from raftq.sim.checks.filter_model import WANTED_BY_ALL, wants
@@ -20,8 +21,8 @@ from raftq.sim.workloads.headers import draw_filter, draw_headers
 pytestmark = pytest.mark.simulation
 
 
-def short_run(action, setup, seed=1):
-    crossing = Crossing(None, action, pace=1.0, has_filters=True)
+def short_run(action, setup, seed=1, *, changes=False):
+    crossing = Crossing(None, action, pace=1.0, has_filters=True, changes_filters=changes)
     return run_plan(seed, Plan(1, 8, 50, faults=0, setup=setup, crossing=crossing))
 
 
@@ -104,3 +105,20 @@ def test_a_copy_that_filters_wrongly_is_found(monkeypatch, wants_all, violation)
     [found] = short_run(coverage.RESTORE, Setup()).violations
     assert found.startswith("the backup of the copy by restore")
     assert violation in found
+
+
+def test_filters_change_in_a_run_and_its_copy_keeps_them():
+    result = short_run(coverage.PROMOTION, Setup(has_users=True), changes=True)
+    assert result.violations == ()
+    assert Pair(coverage.CHANGED_FILTERS, coverage.PROMOTION) in result.pairs
+    assert any(each.action == coverage.FILTER_CHANGE for each in result.pairs)
+
+
+def test_a_change_that_misses_partitions_is_found(monkeypatch):
+    change = filter_changes._change
+
+    def only_the_first(cluster, queue, behind, target, *, is_new):
+        return change(cluster, queue, behind[:1], target, is_new=is_new)
+
+    monkeypatch.setattr(filter_changes, "_change", only_the_first)
+    assert "a confirmed change is missing" in short_run(None, Setup(), changes=True).violations[0]

@@ -25,7 +25,9 @@ from raftq.sim.backups.sites import (
 from raftq.sim.checks import twin as twins
 from raftq.sim.checks.copies import CopyCheck
 from raftq.sim.checks.coverage import (
+    CHANGED_FILTERS,
     COMPACTION,
+    FILTER_CHANGE,
     FILTERING,
     FILTERS,
     GRANTS,
@@ -154,6 +156,8 @@ class Judge:
             queue = self._history.queues[name]
             if (name, FILTERS) in self.subjects.effects:
                 self.pairs |= pairs_of(FILTERING, check.config, ())
+            if (name, CHANGED_FILTERS) in self.subjects.effects:
+                self.pairs |= pairs_of(FILTER_CHANGE, check.config, ())
             if (name, WAKES) in self.subjects.effects:
                 self.pairs |= pairs_of(WAKING, check.config, ())
             for event in self._history.events[queue.queue] + compactions[name]:

@@ -23,7 +23,9 @@ FILTERING: Final = "filtering"
 """A further column for options: a subscription of such a queue has filtered out a message."""
 WAKING: Final = "waking"
 """Another: a delayed message of such a queue has been woken."""
-OPTION_ACTIONS: Final = (*ACTIONS, FILTERING, WAKING)
+FILTER_CHANGE: Final = "filter change"
+"""Another: a subscription of such a queue has got a new filter."""
+OPTION_ACTIONS: Final = (*ACTIONS, FILTERING, FILTER_CHANGE, WAKING)
 
 MESSAGING: Final = "messaging"
 OLD_MESSAGES: Final = "old messages"
@@ -50,6 +52,9 @@ GRANTS: Final = "subscription grants"
 WITH_FILTERS: Final = (TOPIC, FILTERS, GROWTH, RETURNS, GRANTS)
 """The workload that a run with filters adds, and that run's effects, which count like `EFFECTS`."""
 
+CHANGED_FILTERS: Final = "changed filters"
+"""The effect of `update_subscription`, which counts like `EFFECTS`."""
+
 WAKES: Final = "woken messages"
 """The effect of `WakeLoad`, which counts like `EFFECTS`."""
 
@@ -64,6 +69,7 @@ WORKLOADS: Final = (
     DEEP,
     *EFFECTS,
     *WITH_FILTERS,
+    CHANGED_FILTERS,
     WAKES,
 )
 

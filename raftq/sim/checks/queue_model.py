@@ -43,6 +43,7 @@ from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.reader import decode
 from raftq.queue.commands.removal import RemoveMessages
 from raftq.queue.commands.retention import Expire
+from raftq.queue.commands.set_filter import SetFilter
 from raftq.queue.commands.wake import Wake
 from raftq.queue.config import BY_KEY, REJECT
 from raftq.queue.consuming.leases import OK
@@ -129,6 +130,7 @@ class QueueModel:
             Cancel: self._cancel,
             Wake: self._wake,
             SetCursor: self._set_cursor,
+            SetFilter: self._set_filter,
             SetLead: self._set_lead,
             Expire: self._expire,
             RemoveMessages: self._remove,
@@ -236,6 +238,12 @@ class QueueModel:
             )
             partition.subscriptions[name].subscribed_at = self.now
             self._homes.limits[command.queue, command.partition].configure(now)
+
+    def _set_filter(self, _: Meta, command: SetFilter, _reply: object) -> None:
+        spec = command.spec
+        self.partitions[command.queue, command.partition].set_filter(
+            spec.name, spec.filter, spec.revision
+        )
 
     def _unsubscribe(self, meta: Meta, command: commands.Unsubscribe, _reply: object) -> None:
         where = (command.queue, command.partition)

@@ -2,34 +2,26 @@
 
 import asyncio
 import random
-from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from raftq.client.client import AsyncClient
-from raftq.client.message import BaseMessage
 from raftq.errors import InvalidArgument, UnsupportedVersion
-from raftq.sim.checks.coverage import FILTERS
-from raftq.sim.checks.filter_model import FILTERED_PREFIX, LASTING, ValuesByHeader, wants
-from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.coverage import CHANGED_FILTERS, FILTERS
+from raftq.sim.checks.filter_model import FILTERED_PREFIX, LASTING
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.workloads.consuming import ReceivingWorker
-from raftq.sim.workloads.headers import draw_filter, draw_headers
+from raftq.sim.workloads.filter_changes import GivenFilters
+from raftq.sim.workloads.headers import draw_headers
 from raftq.sim.workloads.queues import QueuePlan
 from raftq.sim.workloads.samples import NAMES, Options, SampleLoad
 
 _RECEIVES: Final = (3, 15)
 """The least and the most that `FilteredSubscriber` makes before it deletes its subscription."""
+_CHANGE_ONE_IN: Final = 4
 _PAUSE_SECONDS: Final = 0.6
 _SAMPLE_PAUSE_SECONDS: Final = 6.0
-
-
-def check_wanted(given: ValuesByHeader, messages: Iterable[BaseMessage]) -> None:
-    """Judge by the filter that the client gave, because the queue model sees only the stored one."""
-    for message in messages:
-        if not wants(given, message.headers):
-            raise ViolationError(f"the filter {given} has let {message.headers} through")
 
 
 class FilteredSubscriber(ReceivingWorker):
@@ -41,37 +33,46 @@ class FilteredSubscriber(ReceivingWorker):
     """A new subscription adds messages to drain, so this worker stops with the producers."""
 
     async def work(self) -> None:
-        plan, given = self.queue(), draw_filter(self.choose)
+        plan = self.queue()
         name = f"{FILTERED_PREFIX}{self.payloads.run}.{self.done}"
-        subscribing = self.client.subscribe(plan.name, name, filter=given)
+        given = GivenFilters(plan.name, name, self.choose, self.workload.cluster.monitor.homes)
+        subscribing = self.client.subscribe(plan.name, name, filter=given.first)
         if not await self.call_ok("subscribe filtered", subscribing, (UnsupportedVersion,)):
             await asyncio.sleep(_PAUSE_SECONDS)
             return
         for _ in range(self.choose.randint(*_RECEIVES)):
             if self.is_active:
                 await self._consume(plan, name, given)
+                if self.workload.changes_filters and not self.choose.randrange(_CHANGE_ONE_IN):
+                    await self.call("change filter", given.change(self.client))
         if await self.call_ok("unsubscribe", self.client.unsubscribe(plan.name, name)):
             # The queue model notices if this recreates the subscription.
             receiving = self.client.receive(plan.name, subscription=name)
             await self.call("receive", receiving, (InvalidArgument,))
 
-    async def _consume(self, plan: QueuePlan, name: str, given: ValuesByHeader) -> None:
+    async def _consume(self, plan: QueuePlan, name: str, given: GivenFilters) -> None:
         await asyncio.sleep(self.choose.random() * _PAUSE_SECONDS)
         count = self.choose.randint(1, 50)
         receiving = self.client.receive(plan.name, subscription=name, max_messages=count, wait=0.2)
         if messages := await self.call("receive", receiving):
             self.workload.delivered(messages)
             self.workload.outcomes["messages through filters"] += len(messages)
-            check_wanted(given, messages)
+            given.check_wanted(messages)
             await self._handle(plan, messages)
 
 
 class FilteredSampleLoad(SampleLoad):
     """Samples with headers. Each queue gets a lasting filtered subscription once the feature level allows it."""
 
-    def __init__(self, cluster: SimCluster, choose: random.Random) -> None:
+    def __init__(
+        self, cluster: SimCluster, choose: random.Random, *, changes_filters: bool
+    ) -> None:
         super().__init__(cluster, choose)
-        self._filters = {name: draw_filter(choose) for name in self.queues}
+        self._changes_filters = changes_filters
+        self._filters = {
+            name: GivenFilters(name, LASTING[0], choose, cluster.monitor.homes)
+            for name in self.queues
+        }
         self._subscribed: set[str] = set()
 
     async def start(self) -> None:
@@ -88,7 +89,7 @@ class FilteredSampleLoad(SampleLoad):
     async def _use_filtered(self, client: AsyncClient, name: str) -> None:
         if name not in self._subscribed:
             with suppress(UnsupportedVersion):
-                await client.subscribe(name, LASTING[0], filter=self._filters[name])
+                await client.subscribe(name, LASTING[0], filter=self._filters[name].first)
                 self._subscribed.add(name)
             return
         if (name, FILTERS) not in self.effects:
@@ -96,5 +97,7 @@ class FilteredSampleLoad(SampleLoad):
             models = self._cluster.monitor.homes.partitions_of(queue.id)
             if any(each.subscriptions[LASTING[0]].unwanted for each in models.values()):
                 self._note_effect(name, FILTERS)
+        if self._changes_filters and await self._filters[name].change(client):
+            self._note_effect(name, CHANGED_FILTERS)
         if name in NAMES and self._choose.randrange(2):
             await self._consume(client, name, LASTING[0])

@@ -8,6 +8,7 @@ Rules
 2. A client acknowledges no other message without handing it over.
 3. In a secured cluster, a grant on its subscription is all that a service needs. It allows nothing in the other one.
 4. The queue counts exactly the messages that no filter matches.
+5. A consumer that declares the first filter outlasts every change, and an interrupted change is finished unasked.
 """
 
 import asyncio
@@ -24,15 +25,15 @@ from raftq.client.returning import copies_of
 from raftq.errors import AccessDenied, UnsupportedVersion
 from raftq.ids import QueueId
 from raftq.queue.config import DEFAULT_SUBSCRIPTION
-from raftq.sim.checks.coverage import FILTERS, GRANTS, GROWTH, RETURNS, TOPIC
+from raftq.sim.checks.coverage import CHANGED_FILTERS, FILTERS, GRANTS, GROWTH, RETURNS, TOPIC
 from raftq.sim.checks.filter_model import FAILED_IN, LASTING, is_foreign
 from raftq.sim.checks.partition_model import PartitionModel
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.users import ADMIN, Grants
 from raftq.sim.environment.clock import EPOCH
-from raftq.sim.workloads.filtering import check_wanted
-from raftq.sim.workloads.headers import draw_filter, draw_headers
+from raftq.sim.workloads.filter_changes import GivenFilters
+from raftq.sim.workloads.headers import draw_headers
 from raftq.sim.workloads.side_load import SideLoad
 from raftq.sim.workloads.workload import EXPECTED
 
@@ -43,6 +44,8 @@ _PARTITIONS_MAX: Final = 3
 _KEYS: Final = (None, b"a", b"b", b"c")
 _PAUSE_SECONDS: Final = 0.3
 _GROWTH_ONE_IN: Final = 3
+_CHANGE_ONE_IN: Final = 4
+_AGREEMENT_SECONDS: Final = 60
 _LEASE_ONE_IN: Final = 4
 _TRESPASS_ONE_IN: Final = 4
 
@@ -53,10 +56,16 @@ class TopicLoad(SideLoad):
     name = TOPIC
     queues = (TOPIC, _LETTERS)
 
-    def __init__(self, cluster: SimCluster, choose: random.Random, *, pace: float) -> None:
+    def __init__(
+        self, cluster: SimCluster, choose: random.Random, *, pace: float, changes_filters: bool
+    ) -> None:
         super().__init__(cluster, choose)
         self._pause = _PAUSE_SECONDS * pace
-        self._filters = {service: draw_filter(choose) for service in LASTING}
+        self._changes_filters = changes_filters
+        self._filters = {
+            service: GivenFilters(TOPIC, service, choose, cluster.monitor.homes)
+            for service in LASTING
+        }
         self._is_ordered = not choose.randrange(3)
         self._numbers = itertools.count()
         self._partitions = 1
@@ -159,12 +168,26 @@ class TopicLoad(SideLoad):
     async def _serve(self, client: AsyncClient, service: str) -> None:
         if service in self._handled:
             await self._consume(client, service)
+            if self._changes_filters and not self._choose.randrange(_CHANGE_ONE_IN):
+                await self._change_filter(client, service)
             if self._cluster.setup.has_users and not self._choose.randrange(_TRESPASS_ONE_IN):
                 await self._try_other_subscription(client, service)
         elif service in self._granted:
             with suppress(UnsupportedVersion):
-                await client.subscribe(TOPIC, service, filter=self._filters[service])
+                await client.subscribe(TOPIC, service, filter=self._filters[service].first)
                 self._handled[service] = set()
+
+    async def _change_filter(self, client: AsyncClient, service: str) -> None:
+        filters = self._filters[service]
+        if not await filters.change(client):
+            return
+        self.counters["filters changed"] += 1
+        self._note_effect(TOPIC, CHANGED_FILTERS)
+        async with client.consumer(TOPIC, subscription=service, filter=filters.first) as consumer:
+            with suppress(TimeoutError):
+                message = await asyncio.wait_for(anext(consumer), self._pause)
+                self._check_received(client, service, [message])
+                await message.ack()
 
     async def _consume(self, client: AsyncClient, service: str) -> None:
         count, wait = self._choose.randint(1, 6), self._choose.choice((0, 0.3))
@@ -186,7 +209,7 @@ class TopicLoad(SideLoad):
     def _check_received(
         self, client: AsyncClient, service: str, messages: Sequence[BaseMessage]
     ) -> None:
-        check_wanted(self._filters[service], messages)
+        self._filters[service].check_wanted(messages)
         self._handled[service].update((each.partition, each.offset) for each in messages)
         listing = client._router.subscription_lists.get(QueueId(self._queue.id))  # noqa: SLF001
         is_in_doubt = listing is not None and listing.has_failed and not listing.names
@@ -218,11 +241,23 @@ class TopicLoad(SideLoad):
         for number, model in self._models.items():
             for service in LASTING:
                 self._check_handled(service, number, model)
+        for service in LASTING:
+            await self._check_agreement(service)
         least = self._unmatched()
         described = await self._process.spawn(self._operator.describe_queue(TOPIC))
         if not least <= described.unmatched <= self._unmatched():
             raise ViolationError(f"{least} messages are unmatched, not {described.unmatched}")
         self.counters["unmatched messages"] = described.unmatched
+
+    async def _check_agreement(self, service: str) -> None:
+        for _ in range(_AGREEMENT_SECONDS):
+            first, *others = (
+                model.subscriptions[service].filter for model in self._models.values()
+            )
+            if all(each == first for each in others):
+                return
+            await asyncio.sleep(1)
+        raise ViolationError(f"the partitions disagree on the filter of {service}")
 
     def _check_handled(self, service: str, number: int, model: PartitionModel) -> None:
         subscription = model.subscriptions[service]

@@ -96,6 +96,7 @@ class Workload:
         limits: bool = False,
         ready_cancels: bool = False,
         filters: bool = False,
+        changes_filters: bool = False,
         pace: float = 1.0,
     ) -> None:
         """`pace` stretches the workers' pauses, except while the run is behind schedule."""
@@ -108,6 +109,7 @@ class Workload:
             self.queues = with_ready_cancels(self.queues)
         self.has_filters = filters
         """Whether messages have headers, by which `FilteredSubscriber` selects."""
+        self.changes_filters = changes_filters
         self.status_calls = StatusCalls()
         if any(READY_CANCELS in plan.features for plan in self.queues):
             cluster.monitor.observers.append(self.status_calls.applied)

@@ -1,0 +1,72 @@
+"""Replaces a subscription's filter, and judges what its only owner may expect.
+
+Rules
+
+1. It delivers only what one of the filters that its owner gave matches. The queue model checks which one.
+2. Once a change is confirmed, every partition has the new filter.
+3. Subscribing with the first filter succeeds, and undoes nothing.
+"""
+
+import json
+import random
+from collections.abc import Iterable
+from typing import Final
+
+from raftq.client.client import AsyncClient
+from raftq.client.message import BaseMessage
+from raftq.errors import UnsupportedVersion
+from raftq.filters import encode_filter
+from raftq.sim.checks.filter_model import wants
+from raftq.sim.checks.homes import Homes
+from raftq.sim.checks.replication import ViolationError
+from raftq.sim.workloads.headers import draw_filter
+
+_FILTERS_MAX: Final = 5
+"""From then on, every change returns to an earlier filter."""
+
+
+class GivenFilters:
+    """The filters that a client has given to one subscription."""
+
+    def __init__(self, queue: str, subscription: str, choose: random.Random, homes: Homes) -> None:
+        self._queue = queue
+        self._subscription = subscription
+        self._choose = choose
+        self._homes = homes
+        self.first = draw_filter(choose)
+        self._given = [self.first]
+
+    def check_wanted(self, messages: Iterable[BaseMessage]) -> None:
+        for message in messages:
+            if not any(wants(each, message.headers) for each in self._given):
+                raise ViolationError(f"the filter {self._given} has let {message.headers} through")
+
+    async def change(self, client: AsyncClient) -> bool:
+        """Return whether the filter has changed. Raises: RaftqError, ViolationError."""
+        if len(self._given) < _FILTERS_MAX:
+            wanted = draw_filter(self._choose)
+            self._given.append(wanted)
+        else:
+            wanted = self._choose.choice(self._given)
+        queue = await client.get_queue(self._queue)
+        try:
+            update = await client.update_subscription(
+                self._queue, self._subscription, filter=wanted
+            )
+        except UnsupportedVersion:
+            return False
+        if not update.changed:
+            return False  # An earlier change with an unknown outcome may still take effect.
+        self._check_stored(queue.id, encode_filter(wanted))
+        await client.subscribe(self._queue, self._subscription, filter=self.first)
+        self._check_stored(queue.id, encode_filter(wanted))
+        return True
+
+    def _check_stored(self, queue_id: int, text: str) -> None:
+        for number, model in self._homes.partitions_of(queue_id).items():
+            stored = model.subscriptions[self._subscription].filter
+            if stored != json.loads(text):
+                raise ViolationError(
+                    f"a confirmed change is missing: {self._subscription} has the filter {stored} "
+                    f"in partition {number} of {self._queue!r}, not {text}"
+                )
