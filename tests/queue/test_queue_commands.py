@@ -48,6 +48,7 @@ from raftq.queue.commands.retention import (
     encode_expire,
     encode_release_history,
 )
+from raftq.queue.commands.set_filter import Precondition, SetFilter, encode_set_filter
 from raftq.queue.commands.sweep import Sweep, encode_sweep
 from raftq.queue.commands.tenant import Tenant, encode_open_as
 from raftq.queue.commands.wake import Wake, encode_wake
@@ -144,6 +145,9 @@ HEADERS = {
     "subscribe_filtered": commands.encode_subscribe(
         BY, queue=7, partition=3, subscription="a", start="latest", filter='{"h":[1]}'
     ),
+    "set_filter": encode_set_filter(
+        SetFilter(7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), Precondition(2**40, 1, 6))
+    ),
     "wake": encode_wake(Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1)))),
     "set_erasure": removal.encode_set_erasure(2**40),
     "clean_up": encode_clean_up(CleanUp(((2, 9),))),
@@ -207,6 +211,9 @@ MEANINGS = {
     "remove_messages": REMOVAL,
     "forget_keys": removal.ForgetKeys(7, 3, 2, ((2**63, 2**40), (5, 6))),
     "subscribe_filtered": commands.Subscribe(BY, 7, 3, "a", "latest", 0, '{"h":[1]}'),
+    "set_filter": SetFilter(
+        7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), Precondition(2**40, 1, 6)
+    ),
     "wake": Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1))),
     "set_erasure": removal.SetErasure(2**40),
     "clean_up": CleanUp(((2, 9),)),

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from support.recovery_world import Disaster
+from support.server_moves import finished, held_at_fence, start_move
 from support.server_world import World
 
 from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError, UnsupportedVersion
@@ -296,3 +297,38 @@ def test_the_new_filter_is_not_applied_to_earlier_messages(world, monkeypatch, k
 
     monkeypatch.setattr(filtering, "KEPT_RANGES", kept_ranges)
     world.carry_out(scenario)
+
+
+def test_a_change_waits_for_a_partition_that_is_moving(world):
+    async def scenario(client):
+        await create_topic(client, partitions=2)
+        with held_at_fence() as hold:
+            move = await start_move(client, "q")
+            await hold.fenced()
+            changing = asyncio.create_task(change(client, "b"))
+            await asyncio.sleep(1)
+            assert not changing.done()
+        await finished(client, move)
+        await changing
+        assert filters(world) == [encode_filter(wanting("b"))] * 2
+
+    world.carry_out(scenario)
+
+
+def test_a_group_that_is_recovered_from_before_a_change_gets_it_again():
+    with Disaster(5) as world:
+        client = world.client
+        world.call(client.subscribe("q", "billing", filter=wanting("a")))
+        world.run(1)
+        *lost, stale = world.hosts(1)
+        world.kill(stale)
+        world.call(change(client, "b"))
+        world.run(10)
+        before = specs(world)
+        survivors = {group: set(world.hosts(group)) - set(lost) for group in world.groups_of_q}
+        world.lose(*lost)
+        for group, names in sorted(survivors.items()):
+            if len(names) == 1:
+                world.recover(*names, [group])
+        world.until(lambda: encode_filter(wanting("a")) in filters(world))
+        world.until(lambda: specs(world) == before, 60)
