@@ -29,11 +29,12 @@ _NO_MESSAGE: Final = (0, 1 << 60)
 
 async def open_return(client: AsyncClient, *, holder: str, queue: str) -> Return:
     """Prepare to return letters from the dead-letter queue `holder`. Raises: RaftqError."""
+    keyring = client._router.keyring  # noqa: SLF001 - the keys of its other sends.
     return Return(
         client=client,
         source=await client.get_queue(holder),
         target=await client.get_queue(queue),
-        keyring=client._router.keyring,  # noqa: SLF001 - the keys of its other sends.
+        keyring=keyring if keyring.has("*") or keyring.names() else None,
         clock=client._times.now,  # noqa: SLF001 - the clock that stamps its other sends.
         publish=partial(client.send_many, queue, acks="quorum"),
         shown_id=_shown_id,

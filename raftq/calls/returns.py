@@ -52,7 +52,8 @@ class Return:
     client: AsyncClient | AsyncFederatedClient
     source: Queue
     target: Queue
-    keyring: Keyring
+    keyring: Keyring | None
+    """None for a client without keys, which has decrypted nothing."""
     clock: Callable[[], int]
     publish: Callable[..., Awaitable[Sequence[Receipt]]]
     """Sends bodies to the target, with the options of `send_many`, and waits for a quorum."""
@@ -129,7 +130,7 @@ class Return:
         return dict(zip(copies, receipts, strict=True)), None
 
     def _body_of(self, letter: BaseMessage) -> bytes:
-        if wants_marked_bodies(self.target.config):
+        if self.keyring is not None and wants_marked_bodies(self.target.config):
             return self.keyring.seal_marked(self.target.name, letter.body)
         return letter.body
 

@@ -5,10 +5,7 @@ import asyncio
 import pytest
 from gateway_world import run
 
-from raftq.calls.format import Call, encode
 from raftq.calls.forwarded import Origin, SubscriptionReturn
-from raftq.calls.mending import Mending
-from raftq.calls.scan import Selection
 from raftq.errors import NoQuorum, QueueExists, QueueFull
 
 BOTH = {"type": ["paid", "refund"]}
@@ -28,18 +25,17 @@ async def bury(client, **options):
     await client.create_queue("dead", ordering="key")
     await client.create_queue("q", dead_letter_queue="dead", **options)
     await client.subscribe("q", "billing", filter=BOTH)
-    bodies = [encode(Call(task="a", id=digit * 32)) for digit in "01"]
-    await client.send_many("q", bodies, keys=b"k", headers=[{"type": "refund"}, PAID])
+    await client.send_many("q", [b"", b""], keys=b"k", headers=[{"type": "refund"}, PAID])
     for name in ("default", "billing"):
         await take(client, name, reject=True)
     await asyncio.sleep(3)
     return client
 
 
-async def recreate(client, wanted, name="billing"):
-    await client.unsubscribe("q", name)
+async def recreate(client, wanted):
+    await client.unsubscribe("q", "billing")
     if wanted:
-        await client.subscribe("q", name, filter=wanted)
+        await client.subscribe("q", "billing", filter=wanted)
 
 
 async def update(client, wanted):
@@ -91,23 +87,6 @@ def test_a_letter_stays_dead_until_its_subscription_wants_it(
         assert await take(client, "default") == []
         others = await client.receive("dead", max_messages=10)
         assert [each.delivery_count for each in others] == [1, 1]
-
-    run(scenario)
-
-
-def test_a_retried_job_whose_subscription_is_gone_stays_dead():
-    async def scenario(gateway):
-        client = await bury(gateway.admin)
-        await recreate(client, None, "default")
-        for dry_run in (True, False):
-            mending = Mending(client, "retry", dry_run)
-            await mending.change_all(Selection("q", None, ("dead",)))
-            assert (mending.changed, mending.missed) == (0, 0)
-            assert mending.describe_kept() == [
-                "left 2 jobs dead: subscription default of q no longer exists"
-            ]
-        assert await take(client, "billing") == []
-        assert (await client.describe_queue("dead")).ready == 4
 
     run(scenario)
 

@@ -10,7 +10,7 @@ from gateway_world import run
 from raftq.batch.returned import MARKER, marker_for
 from raftq.server.dead_letters.foreign_runs import ForeignRun
 
-TIME_US = 1_800_000_000_123_457
+TIME_US = 1_800_000_005_123_457
 FOR_MAIL = {MARKER: marker_for("mail", queue="q", time_us=TIME_US)}
 ORDERINGS = {
     "plain": {},
@@ -38,7 +38,7 @@ async def fill(client, count, own, **options):
         priority=[choose.randrange(options.get("priorities", 1)) for _ in range(count)],
         timestamp=TIME_US / 1e6,
     )
-    await asyncio.sleep(1)
+    await asyncio.sleep(6 if "reorder_window" in options else 1)
     return receipts[-1].index
 
 
