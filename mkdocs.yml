@@ -48,6 +48,7 @@ nav:
       - Use tasks and topics from another language: guide/tasks/other-languages.md
       - Retry a task, and limit its time: guide/tasks/retries.md
       - Be told when a job fails: guide/tasks/failures.md
+      - Check that a job ran: guide/tasks/watching.md
       - Find and mend failed jobs: guide/tasks/mending.md
       - Deploy tasks: guide/tasks/deploying.md
       - Run tasks with an embedded node: guide/tasks/embedded.md
@@ -164,6 +165,7 @@ nav:
       - Appends and trims: reference/appends.md
       - Worker behavior: reference/workers.md
       - Task behavior: reference/tasks.md
+      - Views of jobs: reference/job-views.md
       - Client behavior: reference/clients.md
       - The outbox example: reference/outbox.md
       - The Django backend: reference/django.md

@@ -83,3 +83,26 @@ def test_a_result_follows_a_retry_from_a_dead_letter_queue(
         until(lambda: client.describe_queue(f"{prefix}default").depth == 0)
         result.refresh()
         assert result.return_value == 2
+
+
+def divide_in_context(context, number):
+    return context.attempt // number
+
+
+def test_successes_schedules_names_and_lines_are_shown(configured, cluster, prefix, monkeypatch):
+    def rows(*words):
+        result = CliRunner().invoke(app, ["job", *words, "--json", "--url", cluster.url])
+        return list(map(json.loads, result.stdout.splitlines()))
+
+    monkeypatch.setattr(declared, "_validated", dict(declared._validated))
+    divide = base.task(takes_context=True)(divide_in_context)
+    queue = f"{prefix}default"
+    hourly = {"task": divide.module_path, "args": [1], "every": "1h", "catch_up": "2h"}
+    with configured(schedules={"hourly": hourly}), working("--backoff=300"):
+        bad = divide.enqueue(0)
+        until(lambda: rows("show", bad.id)[0]["error_location"].endswith("in divide_in_context"))
+        assert rows("show", bad.id)[0]["argument_names"] == ["number"]
+        assert until(lambda: rows("list", queue, "--state", "succeeded"))[0]["args"] == [1]
+        until(lambda: rows("schedules", queue)[0]["every"] == 3_600)
+        until(lambda: rows("schedules", queue)[0]["last_tick"]["state"] == "succeeded")
+        assert rows("abort", bad.id, "--wait", "1m")[0]["state"] == "cancelled"

@@ -9,6 +9,7 @@ settings       the names and options of an application's queues
 client_thread  the one client of a process, for blocking and async callers
 queues         sends calls, and creates queues on first use
 result_log     the log that stores results
+note_writers   notes a worker's schedules and places of failure for the tools
 attempts       decides whether a call runs, waits or has had its last attempt
 time_limits    applies a soft limit
 workload       what a worker consumes, runs and sends

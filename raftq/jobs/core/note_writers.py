@@ -40,7 +40,7 @@ from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.core.queues import provide_queue
-from raftq.jobs.core.settings import Settings
+from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.core.workload import TaskSchedule
 from raftq.limits import MIB
 from raftq.task_groups import cancel_all
@@ -119,15 +119,21 @@ class _NoteLog:
         }
         found = await provide_queue(self._client, self.name, options)
         if found.config.get("encrypted"):
-            borrow_key(self._client, self.name, self._settings.queues_with_keys)
+            borrow_key(self._client, self.name, self._lenders())
         elif has_encrypted_queue:
             raise InvalidArgument("that log is not encrypted, but a queue is; delete the log")
         self._checked_id = found.id
 
+    def _lenders(self) -> list[str]:
+        """A log without a key of its own takes that of the log of results, or else of the queues."""
+        with_keys = self._settings.queues_with_keys
+        results = self._settings.queue_prefix + RESULTS_LOG
+        return [results] if results in with_keys else with_keys
+
     async def append(self, note: object) -> None:
         """Raises: RaftqError."""
         body = msgspec.json.encode(note)
-        await tracing.nested(partial(self._client.send, self.name, body, partition=0))
+        await tracing.nested(partial(self._client.send, self.name, body))
 
 
 class _FailureWriter:

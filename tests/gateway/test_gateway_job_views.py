@@ -1,0 +1,312 @@
+"""Successes, schedules, places of failure, progress and aborts, on the command line and in the dashboard."""
+
+import html
+import json
+import random
+import re
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from datetime import UTC, datetime, timedelta, timezone
+from uuid import uuid4
+
+import pytest
+from dashboard_support import LOGIN, MARKUP, Visitor
+from gateway_support import Site
+from support.waiting import until
+from typer.testing import CliRunner
+
+import raftq
+from raftq.batch.returned import MARKER, marker_for
+from raftq.cli.main import app
+from raftq.cli.messages import job_list
+from raftq.jobs import Jobs, current
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with closing(Site(tmp_path_factory.mktemp("data"), admin_password=LOGIN["password"])) as site:
+        site.visitor = Visitor(site.gateway(client_options=LOGIN)).log_in(**LOGIN)
+        with raftq.Client(site.url, **LOGIN) as site.admin:
+            yield site
+
+
+class Shop:
+    """An application with a prefix, and a user who sees only that."""
+
+    def __init__(self, site, directory, stack):
+        self.site, self.admin, self.directory, self.stack = site, site.admin, directory, stack
+        self.prefix = f"{uuid4().hex[:6]}."
+        self.queue = f"{self.prefix}default"
+        self.token = self.user(["send", "receive", "manage"], f"{self.prefix}*")
+
+    def user(self, permissions, queues):
+        name = uuid4().hex
+        self.admin.create_user(name)
+        self.admin.grant(name, permissions, queues=queues)
+        return self.admin.create_token(name).secret
+
+    def jobs(self, **options):
+        jobs = Jobs(self.site.url, queue_prefix=self.prefix, **{"token": self.token, **options})
+        return self.stack.enter_context(closing(jobs))
+
+    def run(self, *words, token=None, status=0):
+        (self.directory / "token").write_text(token or self.token)
+        login = ["--url", self.site.url, "--token-file", str(self.directory / "token")]
+        result = CliRunner().invoke(app, ["job", *words, *login], catch_exceptions=False)
+        assert result.exit_code == status, result.output
+        return result
+
+    def rows(self, *words, **options):
+        return list(map(json.loads, self.run(*words, "--json", **options).stdout.splitlines()))
+
+    def successes(self, *words, **options):
+        return self.rows("list", "--state", "succeeded", *words, **options)
+
+    def overview(self, more=""):
+        return self.site.visitor.read(f"/ui/jobs?queue={self.queue}{more}")
+
+    def page(self, job):
+        return self.site.visitor.read(f"/ui/jobs/job?id={job.id}")
+
+    def queues(self):
+        names = [each.name for each in self.admin.list_queues()]
+        return {name.removeprefix(self.prefix) for name in names if name.startswith(self.prefix)}
+
+    def finish(self, count):
+        self.admin.send_many(self.queue, [b'{"task": "busy"}'] * count)
+        while count:
+            messages = self.admin.receive(self.queue, max_messages=count, wait=30)
+            self.admin.ack(messages)
+            count -= len(messages)
+
+
+@pytest.fixture
+def shop(site, tmp_path):
+    with ExitStack() as stack:
+        yield Shop(site, tmp_path, stack)
+
+
+@contextmanager
+def working(jobs):
+    worker = jobs.worker()
+    with ThreadPoolExecutor() as threads:
+        running = threads.submit(worker.run)
+        try:
+            yield
+        finally:
+            worker.stop()
+            running.result()
+
+
+def call(number):
+    return json.dumps({"task": "count", "args": [number]}).encode()
+
+
+def daily(hours_ago, zone=UTC):
+    """Return a cron whose next tick is far away, and the time of its last."""
+    last = (datetime.now(UTC) - timedelta(hours=hours_ago)).astimezone(zone)
+    return f"{last.minute} {last.hour} * * *", last.replace(second=0, microsecond=0).timestamp()
+
+
+def test_exactly_the_acknowledged_jobs_have_succeeded(shop):
+    admin, queue, dead = shop.admin, shop.queue, f"{shop.prefix}dead"
+    admin.create_queue(dead)
+    admin.create_queue(queue, partitions=3, dead_letter_queue=dead, dedup_window=600)
+    admin.send(queue, call("purged"))
+    admin.purge_queue(queue)
+    expired = admin.send(queue, call("expired"), delay=0.001, ttl=0.001)
+    until(lambda: admin.message_status(queue, expired)[0].state in {"dead", "discarded"})
+    for name in ("cancelled", "duplicate"):
+        admin.cancel(queue, admin.send(queue, call(name), delay=900, dedup_id="same"))
+    for start in range(0, 300, 20):
+        admin.send_many(queue, list(map(call, range(start, start + 20))), keys=[b"%d" % start] * 20)
+    held = []
+    while len(held) < 300:
+        held += admin.receive(queue, max_messages=300, wait=30, visibility_timeout=900)
+    random.Random(1).shuffle(held)
+    admin.ack(held[:170])
+    admin.nack(held[170:200], reject=True)
+    admin.nack(held[200:250], delay=900)
+    admin.ack(admin.receive(dead, max_messages=5, wait=30))  # As a redrive does.
+    acked = sorted(json.loads(each.body)["args"][0] for each in held[:170])
+
+    listed = shop.successes()
+    assert sorted(each["args"][0] for each in listed) == acked
+    times = [each["enqueued_at"] for each in listed]
+    assert times == sorted(times, reverse=True)
+    assert shop.successes("-n", "7") == listed[:7]
+    assert shop.successes(token=shop.user(["receive"], queue)) == listed
+    assert shop.successes(token=shop.user(["send"], queue)) == []
+    unfinished = [each["id"] for each in shop.rows("list")]
+    assert len(set(unfinished)) == len(unfinished) >= 100
+    assert "Succeeded 170" in shop.overview()
+    paths, paged = [f"/ui/jobs/list?queue={queue}&state=succeeded"], []
+    for path in paths:
+        text = shop.site.visitor.get(path).text
+        paged += map(int, re.findall(r"count\((\d+)\)", text))
+        paths += map(html.unescape, re.findall(r'rel="next" href="([^"]*)"', text))
+    assert sorted(paged) == acked
+    assert "The log holds no older ones" in text
+    assert shop.site.visitor.get(f"{paths[0]}&below=x").status == 400
+
+
+def test_a_letter_for_another_subscription_has_not_succeeded(shop):
+    shop.admin.create_queue(shop.queue)
+    shop.admin.subscribe(shop.queue, "other")
+    now = int(time.time())
+    marker = marker_for("other", queue=shop.queue, time_us=now * 1_000_000)
+    shop.admin.send(shop.queue, call(1), headers={MARKER: marker}, timestamp=float(now))
+    shop.finish(1)
+    until(lambda: not shop.admin.describe_queue(shop.queue, subscription="default").depth)
+    assert [each["task"] for each in shop.successes()] == ["busy"]
+
+
+def test_last_night_is_found_behind_other_jobs_and_a_backlog(shop, monkeypatch):
+    jobs = shop.jobs()
+    cron, last = daily(9, timezone(timedelta(hours=5.5)))
+    jobs.task(name="nightly", cron=cron, timezone="Asia/Kolkata", catch_up="12h")(lambda: None)
+    jobs.worker(burst=True).run()
+    shop.finish(8_000)
+    assert re.search(
+        r"nightly \S+ [^(]+\(Asia/Kolkata\) .* 9 h ago succeeded .* in 15 h", shop.overview()
+    )
+    assert f"nightly {shop.queue} 0 0 0 0 0 1 " in shop.overview("&further=1")
+    shop.admin.send_many(shop.queue, [b'{"task": "waiting"}'] * 50_000)
+    [schedule] = shop.rows("schedules")
+    assert (schedule["last_tick"]["due_at"], schedule["next_tick"]) == (last, last + 86_400)
+    monkeypatch.setattr(job_list, "SEARCHED_MAX", 9_000)
+    [job] = shop.successes("--task", "nightly")
+    assert job["id"] == schedule["last_tick"]["job_id"]
+    monkeypatch.setattr(job_list, "SEARCHED_MAX", 1_000)
+    output = shop.run("list", "--state", "succeeded", "--task", "nightly").output
+    assert re.search("no such jobs.*enqueued since .*--limit 0 searches", output, re.DOTALL)
+    assert shop.successes("--task", "nightly", "--limit", "0") == [job]
+
+
+def test_a_schedule_is_followed_through_deploys(shop):
+    def deploy(**timing):
+        jobs = shop.jobs()
+        jobs.task(name=MARKUP, delivery_limit=1, **timing)(lambda: 1 / 0)
+        return jobs
+
+    cron, last = daily(9)
+    with working(deploy(cron=cron)):
+        [schedule] = until(lambda: shop.rows("schedules"))
+        assert (schedule["state"], schedule["last_tick"]) == ("active", None)
+        assert schedule["next_tick"] == last + 86_400
+        until(lambda: "no worker" not in shop.overview())
+        assert "None is known yet" in shop.overview()
+    until(lambda: "has no worker" in shop.overview())
+    assert "no worker that sends it" in shop.run("list").output
+    zone = timezone(timedelta(hours=-3))
+    cron, last = daily(0.5, zone)
+    deploy(cron=cron, timezone=zone).worker(burst=True).run()
+    [schedule] = shop.rows("schedules")
+    assert (schedule["last_tick"]["state"], schedule["next_tick"]) == ("dead", last + 86_400)
+    assert "<img src=x" not in shop.site.visitor.get(f"/ui/jobs?queue={shop.queue}").text
+    with working(deploy()):
+        until(lambda: shop.rows("schedules")[0]["state"] == "removed")
+    assert shop.rows("schedules")[0]["next_tick"] is None
+    assert shop.rows("schedules", token=shop.user(["receive"], f"{shop.prefix}raftq-*")) == []
+
+
+def charge(order, city, *rest, note=""):
+    json.loads(f"{order} {city} {rest} {note}")
+
+
+def test_a_failed_job_has_its_names_its_next_attempt_and_its_line(shop):
+    jobs = shop.jobs()
+    job = jobs.task(name="charge", backoff="5m")(charge).enqueue(17, "Bern", True, note="x")
+    assert 'order 17 city "Bern" 3 true note "x"' in shop.page(job)
+    assert "has no worker" in shop.page(job)
+    location = f"{__file__}:{charge.__code__.co_firstlineno + 1} in charge"
+    with working(jobs):
+        until(lambda: f"Failed at {location}" in shop.page(job))
+    output = shop.run("show", job.id).output
+    assert all(part in output for part in ("  order: 17", "next attempt: due 2", location))
+    assert __file__ not in job.status().error
+    reader = shop.user(["receive"], shop.queue)
+    assert shop.rows("show", job.id, token=reader)[0]["error_location"] == ""
+    shop.run("run", job.id)
+    shop.admin.nack(shop.admin.receive(shop.queue, wait=30), delay=900, reason="its process died")
+    assert shop.rows("show", job.id)[0]["error_location"] == ""
+
+
+def test_successes_cause_no_write_and_names_make_no_call_too_large(shop):
+    jobs = shop.jobs(queue_options={"max_message_bytes": 1_024})
+    task = jobs.task(name="pad")(lambda text_of_any_length: None)
+    task.enqueue("")
+    task.enqueue("x" * 905)
+    jobs.worker(burst=True).run()
+    assert [each["argument_names"] for each in shop.successes()] == [[], ["text_of_any_length"]]
+    assert shop.queues() == {"default"}
+
+
+def test_a_worker_without_grants_for_notes_runs_and_its_tick_is_shown(shop):
+    jobs = shop.jobs(token=shop.user(["send", "receive", "manage"], shop.queue))
+    jobs.task(name="nightly", cron=daily(0.5)[0], delivery_limit=1)(lambda: 1 / 0)
+    for _ in range(2):  # The second sends a duplicate.
+        jobs.worker(burst=True).run()
+    assert shop.queues() == {"default"}
+    [schedule] = shop.rows("schedules")
+    assert (schedule["state"], schedule["last_tick"]["state"]) == ("unknown", "dead")
+
+
+def test_the_notes_of_an_encrypted_queue_are_encrypted(shop):
+    jobs = shop.jobs(encryption_keys={shop.queue: bytes(range(32))})
+    jobs.task(name="secret", cron=daily(0.5)[0], delivery_limit=1)(lambda: 1 / 0)
+    jobs.task(name="secret too")(lambda: None).enqueue()
+    with working(jobs):
+        until(lambda: len(shop.queues()) == 3)
+        for name in shop.queues():
+            until(lambda name=name: shop.admin.queue_stats(shop.prefix + name)[0].published)
+            assert shop.admin.get_queue(shop.prefix + name).options["encrypted"]
+        until(lambda: not shop.admin.describe_queue(shop.queue).depth)
+    for text in (
+        shop.run("schedules").output,
+        shop.run("list", "--state", "succeeded").output,
+        shop.overview(),
+    ):
+        assert "secret" not in text
+        assert "decrypted" in text
+
+
+def test_an_abort_is_only_requested_until_the_job_has_stopped(shop):
+    jobs, may_go_on = shop.jobs(), threading.Event()
+
+    @jobs.task(name="export")
+    def export():
+        current().report(40, of=100, cursor=MARKUP)
+        while may_go_on.wait():
+            current().report(41, of=100)
+            time.sleep(0.01)
+
+    job = export.enqueue()
+    with working(jobs), ExitStack() as stack:
+        stack.callback(may_go_on.set)
+        until(lambda: "40 of 100 (40%)" in shop.page(job))
+        assert shop.rows("show", job.id)[0]["progress"] == {"done": 40, "of": 100, "cursor": MARKUP}
+        shop.run("abort", job.id, token=shop.user(["receive"], f"{shop.prefix}*"), status=1)
+        assert "abort requested, still running" in shop.run("abort", job.id, "--wait", "0").output
+        assert "abort requested, still running" in shop.run("show", job.id).output
+        assert "Abort requested, still running" in shop.page(job)
+        assert "abort requested 40 of" in shop.site.visitor.read(
+            f"/ui/jobs/list?queue={shop.queue}"
+        )
+        may_go_on.set()
+        assert shop.rows("abort", job.id, "--wait", "1m")[0]["state"] == "cancelled"
+    assert shop.successes() == []
+
+
+def test_a_waiting_job_is_aborted_and_a_finished_one_has_succeeded(shop):
+    jobs, visitor = shop.jobs(), shop.site.visitor
+    task = jobs.task(name="export")(lambda: None)
+    done, waiting = task.enqueue(), task.using(delay="1h").enqueue()
+    jobs.worker(burst=True).run()
+    shop.run("abort", waiting.id, done.id + "0", status=1)
+    assert waiting.status().state == "delayed"
+    assert "The job is aborted" in visitor.read(visitor.do("/ui/jobs/job/abort", id=waiting.id))
+    assert "has ended before" in visitor.read(visitor.do("/ui/jobs/job/abort", id=done.id))
+    assert "its state is succeeded" in shop.run("abort", done.id).output
