@@ -44,6 +44,8 @@ nav:
       - Enqueue many jobs, or after a commit: guide/tasks/batches.md
       - Keep jobs from piling up: guide/tasks/unique.md
       - Cancel a job: guide/tasks/cancelling.md
+      - Abort a running job: guide/tasks/aborting.md
+      - Show a long job's progress, and resume it: guide/tasks/progress.md
       - Enqueue another service's task: guide/tasks/remote.md
       - Use tasks and topics from another language: guide/tasks/other-languages.md
       - Retry a task, and limit its time: guide/tasks/retries.md
@@ -165,6 +167,7 @@ nav:
       - Appends and trims: reference/appends.md
       - Worker behavior: reference/workers.md
       - Task behavior: reference/tasks.md
+      - Aborts and progress: reference/aborts.md
       - Views of jobs: reference/job-views.md
       - Client behavior: reference/clients.md
       - The outbox example: reference/outbox.md

@@ -11,6 +11,8 @@ log, in `raftq job list shop.default`, and at http://127.0.0.1:9324/ui/jobs. The
     down      Charges are retried, and succeed by themselves once it is up.
     locked    Charges die at once. Run `raftq job retry --queue shop.default` once it is up.
 
+Start a long export, kill the worker and start it again: the export resumes. Then abort it.
+
 The orders and the bank's state are in shop.sqlite3, or in the file that SHOP_DATABASE names.
 """
 
@@ -29,13 +31,14 @@ from fastapi import FastAPI, Query, Request
 from fastapi.responses import HTMLResponse, RedirectResponse
 
 import raftq
-from raftq.jobs import JobFailed, JobNotFound, Jobs
+from raftq.jobs import JobFailed, JobNotFound, Jobs, current
 
 jobs = Jobs(queue_prefix="shop.", timeout=10)
 app = FastAPI()
 log = logging.getLogger("shop")
 
 PRICE = Decimal("19.90")
+ROWS_AT_ONCE = 100
 WAITING = {"delayed": "Waiting for a retry", "ready": "Waiting", "in_flight": "Running"}
 TABLES = """
     CREATE TABLE IF NOT EXISTS orders (id TEXT PRIMARY KEY, customer TEXT, state TEXT);
@@ -109,7 +112,15 @@ def count_orders() -> None:
 async def export(rows: int) -> str:
     if rows < 1:
         raise ValueError("an export needs at least one row")
-    await asyncio.sleep(rows / 1_000)
+    job = current()
+    first = job.progress.cursor if job.progress else 0
+    log.info("exporting from row %d", first)
+    for start in range(first, rows, ROWS_AT_ONCE):
+        stop = min(start + ROWS_AT_ONCE, rows)
+        await asyncio.sleep(
+            (stop - start) / 1_000
+        )  # After a crash, the last rows are written twice.
+        job.report(stop, of=rows, cursor=stop)
     return f"{rows} rows"
 
 
@@ -133,6 +144,7 @@ def home() -> HTMLResponse:
     parts = [
         button(f"Order for {PRICE}", "/orders"),
         button("Export 5,000 rows", "/exports?rows=5000"),
+        button("Export 100,000 rows", "/exports?rows=100000"),
         f"<h2>The bank is {bank_state()}</h2>",
         *(button(f"Set it to {state}", f"/bank/{state}") for state in Bank),
         "<h2>Orders</h2>",
@@ -168,8 +180,12 @@ async def show_job(job_id: str) -> HTMLResponse:
     job = await jobs.aget(job_id)
     status = await job.astatus()
     if status.state in WAITING:
-        cancel = "" if status.state == "in_flight" else button("Cancel", f"/jobs/{job.id}/cancel")
-        return page(f"<p>{WAITING[status.state]}</p>{cancel}", refreshes=True)
+        body = f"<p>{WAITING[status.state]}</p>"
+        if progress := await job.aprogress():
+            bar = f"<progress value={progress.done} max={progress.of}></progress>"
+            body += f"<p>{bar} {progress.done:,} of {progress.of:,} rows</p>"
+        label = "Abort" if status.state == "in_flight" else "Cancel"
+        return page(body + button(label, f"/jobs/{job.id}/cancel"), refreshes=True)
     try:
         return page(f"<p>Done: {escape(str(await job.aresult(timeout=10)))}</p>")
     except JobFailed as failure:
@@ -179,7 +195,7 @@ async def show_job(job_id: str) -> HTMLResponse:
 @app.post("/jobs/{job_id}/cancel")
 async def cancel_job(job_id: str) -> RedirectResponse:
     job = await jobs.aget(job_id)
-    await job.acancel()
+    await job.aabort()
     return RedirectResponse(f"/jobs/{job.id}", 303)
 
 

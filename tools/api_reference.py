@@ -25,7 +25,7 @@ SECTIONS = {
     "Tasks": [
         *(
             f"raftq.jobs.{name}"
-            for name in ("Jobs", "Task", "AsyncTask", "Job", "Retry", "current")
+            for name in ("Jobs", "Task", "AsyncTask", "Job", "Retry", "Aborted", "current")
         ),
         *(
             f"raftq.jobs.{name}"

@@ -21,7 +21,7 @@ from raftq.calls.seen import WAITING, SeenJob
 from raftq.client.administration.message_status import UNFINISHED
 from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
-from raftq.endings import CANCELLED
+from raftq.endings import CANCELLED, TTL_EXPIRED
 from raftq.errors import Conflict, RaftqError
 
 AbortState = Literal["cancelled", "requested", "ended"]
@@ -31,6 +31,8 @@ ABORTABLE: Final = (*WAITING, "running")
 WAIT_SECONDS: Final = 3.0
 
 _LOOK_SECONDS: Final = Backoff(first=0.02, limit=0.25)
+_EXPIRED_SECONDS: Final = 2.0
+"""A job that has run past its expiry is dead for a moment, until its worker cancels it."""
 
 AbortLog = JobLog[JobRecord]
 
@@ -93,10 +95,15 @@ async def _store_request(log: AbortLog, job: JobRef) -> None:
 async def _wait_for_end(client: BaseClient[Any], queue: str, receipt: Receipt) -> AbortState:
     """Cancel the job if it returns to its queue, since its worker may be unable to."""
     pauses = _LOOK_SECONDS.pauses()
+    expired_seconds = 0.0
     while True:
-        await asyncio.sleep(next(pauses))
+        pause = next(pauses)
+        await asyncio.sleep(pause)
         try:
             [status] = await client.message_status(queue, receipt)
+            if status.reason == TTL_EXPIRED and expired_seconds < _EXPIRED_SECONDS:
+                expired_seconds += pause
+                continue
             if status.state not in UNFINISHED:
                 return "cancelled" if status.reason == CANCELLED else "ended"
             if status.state != "in_flight" and await client.cancel(queue, receipt, ready=True):

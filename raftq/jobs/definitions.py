@@ -11,6 +11,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftq.calls.format import PRIORITY_MAX, Call, encode, scoped_dedup_id
+from raftq.calls.job_logs import ABORTS_LOG, APPLICATION_LABEL, PROGRESS_LOG
 from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
@@ -19,7 +20,7 @@ from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.arguments import misfit_before_call
 from raftq.jobs.core.attempts import EXPIRES
 from raftq.jobs.core.binding import argument_hints, result_hint
-from raftq.jobs.core.queues import APPLICATION_LABEL, Outgoing
+from raftq.jobs.core.queues import Outgoing
 from raftq.jobs.core.settings import RESULTS_LOG, Settings, has_own_order
 from raftq.jobs.core.task_options import Declaration
 from raftq.jobs.core.template_fields import determines
@@ -67,6 +68,8 @@ class Definition(Declaration):
     def check(self, settings: Settings) -> None:
         """Raises: InvalidArgument, InvalidQueueName."""
         settings.check_key_name(self.queue_name)
+        if self.queue_name in {ABORTS_LOG, PROGRESS_LOG}:
+            raise InvalidArgument(f"the queue {self.queue_name!r} is a log of raftq; use another")
         if self.queue_name == RESULTS_LOG:
             raise InvalidArgument(f"the queue {RESULTS_LOG!r} is the log of results; use another")
         check_priority(self.priority)

@@ -18,7 +18,6 @@ from raftq.client.blocking.message import BlockingMessage, Settlement, watching_
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
 from raftq.client.transport.own_loop import refuse_deadlock
-from raftq.client.transport.url import parse_url
 from raftq.errors import InvalidArgument, InvalidCall, RaftqError
 from raftq.jobs.abandoned import warn_of_abandoned_queues
 from raftq.jobs.absorbing import advise_own_queue
@@ -133,7 +132,8 @@ class JobHandler(SupervisedHandler):
         await warn_of_abandoned_queues(client, settings, self._tasks, work.queue_names)
         self._log_queues()
         self.monitor = ApplicationMonitor(client, settings, work.queue_names)
-        self._check_blocking = partial(refuse_deadlock, parse_url(settings.url).addresses)
+        addresses = client._router.pool.url_addresses  # noqa: SLF001
+        self._check_blocking = partial(refuse_deadlock, addresses)
         self._notes = NoteWriters(client, settings, work.queue_names, work.schedules)
 
     async def close(self, seconds: float) -> None:

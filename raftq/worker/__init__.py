@@ -16,6 +16,13 @@
     health       counts of jobs, and the rules of liveness and readiness
     admin        serves them over HTTP
 
+Aborts and progress:
+
+    control      what a running task shares with its worker
+    monitoring   on the client's thread: stops and cancels aborted jobs
+    progress     paces the writes of one attempt's reports
+    relay        the control of a job in a handler process
+
 Recurring messages:
 
     schedule     the public class: when a message is due, and what it contains

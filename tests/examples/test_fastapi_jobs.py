@@ -69,6 +69,11 @@ def test_exports_finish_although_a_worker_and_a_node_are_killed(tmp_path):
         site.wait_for(finished, "Done: 2 rows")
         site.wait_for(refused, "Failed: ValueError: an export needs at least one row")
 
+        long = site.post("/exports?rows=100000")
+        site.wait_for(long, "of 100,000 rows")
+        site.post(f"{long}/cancel")
+        site.wait_for(long, "Failed: cancelled")
+
         interrupted = site.post("/exports?rows=2000")
         until(lambda: client.describe_queue("shop.default").ready == 0, every=0.01)
         kill(worker)

@@ -173,6 +173,10 @@ class ConnectionPool(ABC):
         """The same for a step that waits for nothing but the network."""
         return self.patience.for_network(asyncio.get_running_loop().time(), seconds)
 
+    @property
+    def url_addresses(self) -> tuple[Address, ...]:
+        return self._servers.addresses
+
     def use_addresses(self, addresses: tuple[Address, ...]) -> None:
         """Replace the URL's addresses. Connections to dropped ones stay open for their sessions."""
         dropped = [each for each in self._servers.addresses if each not in addresses]

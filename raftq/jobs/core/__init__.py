@@ -10,6 +10,11 @@ client_thread  the one client of a process, for blocking and async callers
 queues         sends calls, and creates queues on first use
 result_log     the log that stores results
 note_writers   notes a worker's schedules and places of failure for the tools
+monitor        gives a worker its aborts and progress
+abort_watch    follows the log of aborts, and finishes them
+progress_store reads and writes an attempt's progress
+log_tail       reads either log in order, and renews its records
+log_access     lets a worker do without them
 attempts       decides whether a call runs, waits or has had its last attempt
 time_limits    applies a soft limit
 workload       what a worker consumes, runs and sends

@@ -4,9 +4,12 @@ Rules:
 1. A worker reads the log before its first job, and then follows it. So no job costs a request.
 2. A job that returns after a crash is looked up, because the worker may be behind.
 3. Every worker of a queue finishes its aborts. Whoever has begun one may have died.
+4. A queue makes a job dead that returns past its expiry or its delivery limit. It is redriven to be
+   cancelled, but not before the other workers have found the log: they would run it.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Container
 from contextlib import aclosing, suppress
 from typing import Final
@@ -42,6 +45,7 @@ class AbortWatch:
         self._pending: dict[Place, JobRef] = {}
         self._is_forbidden = False
         self._is_missing = False
+        self._found_at = math.inf
         self._is_ready = asyncio.Event()
         self._has_news = asyncio.Event()
 
@@ -75,6 +79,7 @@ class AbortWatch:
             found = await self._log.find()
             self._is_missing = found is None
             if found is not None:
+                self._found_at = asyncio.get_running_loop().time()
                 return found
             self._is_ready.set()
             await asyncio.sleep(_LOOK_SECONDS)
@@ -134,7 +139,8 @@ class AbortWatch:
         if held.detail.state == "in_flight":
             return False
         if held.detail.state == "dead":
-            if not _is_queues_death(held.detail):
+            known_seconds = asyncio.get_running_loop().time() - self._found_at
+            if known_seconds < 2 * _LOOK_SECONDS or not _is_queues_death(held.detail):
                 return False
             for permission in "manage", "send":
                 if not await is_granted(self._client, permission, queue):

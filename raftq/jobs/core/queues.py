@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftq.calls.format import Call, body_with_digest, level_of, shortest_body, with_names
+from raftq.calls.job_logs import APPLICATION_LABEL
 from raftq.client.api import QueueClient
 from raftq.client.encryption import MARKED_OVERHEAD_BYTES
 from raftq.client.ports import SECOND_US
@@ -31,9 +32,6 @@ NOT_ORDERED_BY_KEY: Final = (
     "is not ordered by key, so two workers can run tasks with one key at once; use a new queue "
     'with "ordering": "key"'
 )
-
-APPLICATION_LABEL: Final = "raftq-jobs"
-"""The label of a queue that `Jobs` has created. Its value is the `queue_prefix`."""
 
 _INSTANT_SECONDS: Final = 1 / SECOND_US
 """The shortest delay or time to live. To a queue, 0 means its own."""

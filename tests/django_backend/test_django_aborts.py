@@ -1,0 +1,46 @@
+"""A tool aborts Django's tasks, without knowing the application's prefix."""
+
+import asyncio
+
+import django_in_process as here
+import pytest
+from django_in_process import calls, working
+
+import raftq
+from raftq.calls.aborts import abort_job
+from raftq.calls.finding import JobFinder
+from raftq.contrib.django import declared
+from raftq.contrib.django.api import base
+
+cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
+
+
+async def sleep_function():
+    calls.put("started")
+    try:
+        await asyncio.sleep(600)
+    except asyncio.CancelledError:
+        calls.put("cancelled")
+        raise
+
+
+@pytest.mark.parametrize("options", [{}, {"results": True}])
+def test_a_running_task_is_cancelled(configured, cluster, prefix, monkeypatch, options):
+    monkeypatch.setattr(declared, "_validated", dict(declared._validated))
+    sleep = base.task()(sleep_function)
+
+    async def abort(result_id):
+        async with raftq.AsyncClient(cluster.url) as client:
+            story = await JobFinder(client).by_call_id(result_id, f"{prefix}default")
+            return await abort_job(client, story.seen, seconds=60)
+
+    with configured(**options):
+        result = sleep.enqueue()
+        with working():
+            assert calls.get(timeout=60) == "started"
+            assert asyncio.run(abort(result.id)) == "cancelled"
+            assert calls.get_nowait() == "cancelled"
+        if options:
+            result.refresh()
+            assert result.status == "FAILED"
+            assert "cancelled" in result.errors[-1].traceback

@@ -1,0 +1,248 @@
+"""Aborts and progress in the simulator, with the real dispatcher, while workers and aborters crash."""
+
+import asyncio
+import random
+from collections import defaultdict
+from contextlib import contextmanager, suppress
+from functools import partial
+
+import pytest
+from support.server_world import CLIENT_PORT, World
+from support.waiting import until_async
+
+from raftq.client.blocking.message import BlockingMessage
+from raftq.client.client import BaseClient
+from raftq.client.consuming.consumer import Consumer
+from raftq.jobs import Aborted, Jobs, current
+from raftq.jobs.cluster import ClusterJobs
+from raftq.jobs.handler import JobHandler, WorkerPlan
+from raftq.sim.environment.hardware import Hardware
+from raftq.worker.dispatch import DispatchOptions, JobDispatcher, WorkerStats
+from raftq.worker.jobs import WorkerFacts
+from raftq.worker.logs import describe
+from raftq.worker.shutdown import ShutdownDeadline
+
+pytestmark = pytest.mark.simulation
+
+SLOTS = 8
+ENDLESS = 10**6
+
+
+class Runner:
+    """Runs async tasks on the simulated loop."""
+
+    is_isolated = False
+    free = SLOTS
+
+    def __init__(self, handler):
+        self._handler = handler
+
+    async def open(self, wake, fail):
+        pass
+
+    def start(self, job):
+        return asyncio.ensure_future(self._call(job))
+
+    async def _call(self, job):
+        try:
+            with self._handler.around_job(job.message, job.report):
+                await self._handler(job.message)
+        except (Exception, Aborted) as error:
+            return describe(error)
+        return None
+
+    def stop(self):
+        pass
+
+    async def close(self, seconds):
+        pass
+
+
+class Scenario:
+    def __init__(self, world, seed):
+        self.world = world
+        self.choose = random.Random(seed)
+        self.url = f"raftq://{','.join(f'{name}:{CLIENT_PORT}' for name in world.names)}"
+        self.workers = {
+            name: Hardware(world.loop, world.fabric, name, seed=seed) for name in ("w1", "w2")
+        }
+        self.starts = defaultdict(list)
+        """By job, the time of each attempt's start."""
+        self.resumed = 0
+        self.attempts = []
+        self.jobs = Jobs(queue_options={"backoff": "100ms", "visibility_timeout": 3})
+        self.task = self.jobs.task(name="count")(self.count)
+        self.client = world.client_process.call(
+            lambda: BaseClient(
+                self.url, BlockingMessage, outside=world.client_environment, timeout=120
+            )
+        )
+        self.cluster = ClusterJobs(self.client, self.jobs.settings, self.jobs._tasks)
+
+    async def count(self, steps):
+        """Its cursor is the number of its attempt."""
+        job = current()
+        self.attempts.append(asyncio.current_task())
+        self.starts[job.id].append(self.world.loop.time())
+        attempt = len(self.starts[job.id])
+        progress = await job.aprogress()
+        self.resumed += progress is not None
+        for done in range(progress.done if progress else 0, steps):
+            await asyncio.sleep(0.25)
+            job.report(done + 1, cursor=attempt)
+
+    async def enqueue(self, steps):
+        return await self.cluster.send(self.task._outgoing((steps,), {}))
+
+    def run(self, work):
+        task = self.world.client_process.spawn(work)
+        self.world.until(task.done, 600)
+        return task.result()
+
+    def start_worker(self, name):
+        process, outside = self.workers[name].start()
+        process.spawn(self.work(outside))
+
+    async def work(self, outside):
+        client = BaseClient(self.url, BlockingMessage, outside=outside, timeout=5)
+        handler = JobHandler(self.jobs.settings, self.jobs._tasks, WorkerPlan(["default"]))
+        await JobDispatcher(
+            [client.consumer("default", reconnect=True)],
+            Runner(handler),
+            DispatchOptions(SLOTS, None, 1, None, uniform=self.choose.uniform, supervised=handler),
+            WorkerStats(),
+            ShutdownDeadline(1, asyncio.get_running_loop().time),
+            prepare=partial(handler.open, client, WorkerFacts(False, False, None)),
+        ).run()
+
+    async def finish(self, steps):
+        job = await self.enqueue(steps)
+        cursors = []
+        while (await job.status()).state != "acked":
+            if progress := await job.progress():
+                cursors.append(progress.cursor)
+            await asyncio.sleep(0.3)
+        assert cursors == sorted(cursors)
+        assert (await job.progress()).done == steps
+
+    async def abort(self):
+        job = await self.enqueue(ENDLESS)
+        await until_async(lambda: self.starts[job.id], seconds=500)
+        await asyncio.sleep(self.choose.uniform(0, 6))
+        with suppress(TimeoutError):  # The first aborter dies at some step.
+            await asyncio.wait_for(job.abort(0), self.choose.uniform(0, 0.03))
+        await job.abort(0)
+        aborted_at = self.world.loop.time()
+        assert (await job.wait(None)).status.reason == "cancelled"
+        # A worker may have been about to start it.
+        assert max(self.starts[job.id]) < aborted_at + 0.1
+
+
+@contextmanager
+def simulated(seed, monkeypatch):
+    choose = random.Random(seed)
+    monkeypatch.setattr("secrets.token_hex", lambda size: choose.randbytes(size).hex())
+    with World(seed=seed, groups=2) as world:
+        yield world, Scenario(world, seed)
+
+
+def crash_after(monkeypatch, kind, name, chance, scenario, crashes):
+    """Stop a worker after some calls of this method, and ask for its restart."""
+    method = getattr(kind, name)
+
+    async def crashing(self, *args, **kwargs):
+        result = await method(self, *args, **kwargs)
+        if self is not scenario.client and scenario.choose.random() < chance:
+            crashes.append(name)
+            await asyncio.Event().wait()
+        return result
+
+    monkeypatch.setattr(kind, name, crashing)
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 30))]
+)
+def test_crashes_between_any_two_writes(seed, monkeypatch):
+    with simulated(seed, monkeypatch) as (world, scenario):
+        crashes = []
+        crash_after(monkeypatch, BaseClient, "create_queue", 0.3, scenario, crashes)
+        crash_after(monkeypatch, BaseClient, "append", 0.05, scenario, crashes)
+        crash_after(monkeypatch, BaseClient, "cancel", 0.3, scenario, crashes)
+        crash_after(monkeypatch, Consumer, "settle_nack", 0.5, scenario, crashes)
+        crash_after(monkeypatch, Consumer, "confirm_held", 0.1, scenario, crashes)
+        for name in scenario.workers:
+            scenario.start_worker(name)
+        works = [scenario.finish(20), scenario.finish(40), *(scenario.abort() for _ in range(4))]
+        tasks = [world.client_process.spawn(work) for work in works]
+        world.until(lambda: crashes or any(scenario.starts.values()), 60)
+        world.run(2)
+        crashes.append("at least one")
+        while crashes:
+            crashes.clear()
+            for name, worker in scenario.workers.items():
+                worker.kill()
+                scenario.start_worker(name)
+            if scenario.choose.random() < 0.3:
+                node = scenario.choose.choice(world.names)
+                world.kill(node)
+                world.start(node)
+            world.until(lambda: crashes or all(task.done() for task in tasks), 600)
+        for task in tasks:
+            task.result()
+        assert scenario.resumed
+
+
+def test_a_stale_attempt_overwrites_nothing_and_is_aborted_too(monkeypatch):
+    """A redrive gives both attempts the same delivery count."""
+    with simulated(1, monkeypatch) as (world, scenario):
+        client = scenario.client
+        scenario.run(client.create_queue("default", visibility_timeout=3))
+        job = scenario.run(scenario.enqueue(ENDLESS))
+        scenario.start_worker("w1")
+        scenario.run(until_async(job.progress))
+        world.fabric.partition(["w1"], world.names)
+
+        async def redrive():
+            messages = await until_async(lambda: client.receive("default", wait=5))
+            await client.nack(messages, reject=True)
+            assert (await client.redrive("default")).count == 1
+
+        scenario.run(redrive())
+        scenario.start_worker("w2")
+        scenario.run(until_async(job.progress, holds=lambda progress: progress.cursor == 2))
+        world.fabric.heal()
+        for _ in range(50):
+            world.run(0.2)
+            assert scenario.run(job.progress()).cursor == 2
+        assert scenario.run(job.abort(None))
+        world.until(lambda: all(each.done() for each in scenario.attempts), 30)
+
+
+def test_records_last_as_long_as_their_jobs(monkeypatch):
+    with simulated(2, monkeypatch) as (world, scenario):
+        client = scenario.client
+        logs = "raftq-aborts", "raftq-progress"
+        for name in logs:
+            options = {"index_keys": True, "keep_last": 1, "forget_keys": True}
+            scenario.run(client.create_queue(name, retain_seconds=16, **options))
+        job = scenario.run(scenario.enqueue(ENDLESS))
+        scenario.start_worker("w1")
+        scenario.run(until_async(job.progress))
+        scenario.workers["w1"].kill()
+        # This holder ignores aborts, like a worker of 0.7.0.
+        receive = partial(client.receive, "default", wait=5, visibility_timeout=600)
+        messages = scenario.run(until_async(receive))
+        assert not scenario.run(job.abort(0))
+        scenario.start_worker("w2")
+
+        async def count_records():
+            histories = [await client.read_key(name, b"default:0:0", limit=1) for name in logs]
+            return sum(len(history.messages) for history in histories)
+
+        world.run(50)
+        assert scenario.run(count_records()) == 2
+        scenario.run(client.nack(messages))
+        assert scenario.run(job.wait(None)).status.reason == "cancelled"
+        scenario.run(until_async(count_records, seconds=40, every=2, holds=lambda count: not count))
+        assert len(scenario.starts[job.id]) == 1
