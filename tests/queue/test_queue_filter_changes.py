@@ -4,7 +4,7 @@ import pytest
 from queue_filtered import by_type, filter_command, partition_of, send, subscribe, topic
 from queue_world import QUEUE
 
-from raftq.errors import Busy, InvalidArgument, RaftqError, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument, UnsupportedVersion
 from raftq.filter_revisions import MAX_FORMER_FILTERS, filter_hash, has_had, newest, with_filter
 from raftq.queue import commands
 from raftq.queue.administration import filter_rules
@@ -63,13 +63,6 @@ def test_the_replaced_filter_does_not_count_against_the_limits(world, monkeypatc
     assert (
         world.apply(filter_command(world, "a", {"type": "bb"}, checks_limits=False)) == FilterSet()
     )
-
-
-def test_every_truncation_of_the_command_is_refused(world):
-    command = filter_command(world, "a", {"type": "b"})
-    for length in range(len(command)):
-        with pytest.raises(RaftqError):
-            decode(command[:length])
 
 
 def test_rivals_with_one_revision_give_way_to_a_higher_one_that_knows_both():

@@ -18,7 +18,6 @@ import msgspec
 
 from raftq.batch import STAMP_BYTES, read_stamp
 from raftq.errors import Corrupted, InvalidArgument, ProtocolError, UnsupportedVersion
-from raftq.filters import check_filter_text
 from raftq.ids import MAX_GENERATION, Partition, ProducerId, QueueId, SessionId
 from raftq.limits import (
     DELAY_MICROS_MAX,
@@ -49,7 +48,7 @@ from raftq.queue.commands.origin import By
 from raftq.queue.commands.packing import OFFSET_MAX, check_end, exactly, read_names, unpacked
 from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.commands.retention import Expire, ReleaseHistory, read_expire, read_release_history
-from raftq.queue.commands.set_filter import SetFilter, read_set_filter
+from raftq.queue.commands.set_filter import SetFilter, read_filter_text, read_set_filter
 from raftq.queue.commands.sweep import Sweep, read_sweep
 from raftq.queue.commands.tenant import split_open_as
 from raftq.queue.commands.wake import Wake, read_wake
@@ -256,7 +255,7 @@ def _read_subscribe(header: bytes) -> core.Subscribe:
     )
     text = ""
     if header[0] == layout.SUBSCRIBE_FILTERED:
-        text = _filter_text(str(header[end:], "latin-1"))
+        text = read_filter_text(str(header[end:], "latin-1"))
     else:
         check_end(header, end)
     if not 0 <= expires <= RETENTION_MICROS_MAX:
@@ -266,13 +265,6 @@ def _read_subscribe(header: bytes) -> core.Subscribe:
     start = (core.EARLIEST, core.LATEST, offset)[origin]
     name = check_subscription_name(name)
     return core.Subscribe(by, QueueId(queue), Partition(partition), name, start, expires, text)
-
-
-def _filter_text(text: str) -> str:
-    try:
-        return check_filter_text(text)
-    except InvalidArgument as error:
-        raise ProtocolError(f"a command has a malformed filter: {error}") from error
 
 
 def _read_cancel(header: bytes) -> Cancel:
@@ -399,7 +391,7 @@ def _read_add_partition(header: bytes) -> core.Configure:
 def _spec(name: str, settings: int | _Filtered) -> SubscriptionSpec:
     if isinstance(settings, int):
         return SubscriptionSpec(name, settings)
-    _filter_text(settings.text)
+    read_filter_text(settings.text)
     return SubscriptionSpec(name, *settings)
 
 

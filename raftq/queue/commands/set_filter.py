@@ -67,8 +67,16 @@ def read_set_filter(header: bytes) -> SetFilter:
     hashes = Struct(f"<{count}I")
     former = unpacked(hashes, header, head.size)
     (_, name), end = read_names(header, head.size + hashes.size, 1)
-    text = check_filter_text(str(header[end:], "latin-1"))
+    text = read_filter_text(str(header[end:], "latin-1"))
     spec = SubscriptionSpec(
         check_subscription_name(name), filter=text, revision=revision, former_filters=former
     )
     return SetFilter(QueueId(queue), Partition(partition), spec, expected, bool(checks_limits))
+
+
+def read_filter_text(text: str) -> str:
+    """Check the filter of any command. Raises: ProtocolError."""
+    try:
+        return check_filter_text(text)
+    except InvalidArgument as error:
+        raise ProtocolError(f"a command has a malformed filter: {error}") from error
