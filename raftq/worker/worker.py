@@ -392,7 +392,7 @@ class Worker:
     async def _announce_subscription(self, client: QueueClient[Any], queue: str) -> None:
         """Warn if consuming the queue will create the worker's subscription."""
         subscription = self._consumer_options["subscription"]
-        if await is_missing(client, queue, subscription):
+        if await is_missing(client.describe_queue(queue), subscription):
             has_filter = self._consumer_options.get("filter") is not None
             log.warning("subscribing: %s", describe_new(queue, subscription, has_filter=has_filter))
 

@@ -142,7 +142,7 @@ async def _prepare_subscription(
     client: AsyncClient, queue: str, subscription: str, wanted: Filter | None, *, as_json: bool
 ) -> None:
     """Create or check its filter, and point out a new subscription."""
-    is_new = await is_missing(client, queue, subscription)
+    is_new = await is_missing(client.describe_queue(queue), subscription)
     if wanted is not None:
         with printing_client_warnings(as_json=as_json):
             await client.subscribe(queue, subscription, filter=wanted)

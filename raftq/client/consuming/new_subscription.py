@@ -2,21 +2,22 @@
 
 import asyncio
 import shlex
+from collections.abc import Awaitable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
-from raftq.client.api import QueueClient
+from raftq.client.results import QueueDescription
 from raftq.errors import RaftqError
 
 _LOOK_SECONDS: Final = 2.0
 """Describing a queue needs every partition. Receiving does not, so it must not wait for long."""
 
 
-async def is_missing(client: QueueClient[Any], queue: str, subscription: str) -> bool:
+async def is_missing(describing: Awaitable[QueueDescription], subscription: str) -> bool:
     """Whether the queue is known to lack the subscription. The receive that follows reports errors."""
     with suppress(RaftqError, TimeoutError):
         async with asyncio.timeout(_LOOK_SECONDS):
-            found = await client.describe_queue(queue)
+            found = await describing
         is_in_service = not found.is_standby and not found.restoring_from
         return is_in_service and subscription not in found.subscriptions
     return False
