@@ -53,6 +53,7 @@ nav:
       - Check that a job ran: guide/tasks/watching.md
       - Find and mend failed jobs: guide/tasks/mending.md
       - Deploy tasks: guide/tasks/deploying.md
+      - Check a deploy: guide/tasks/checking.md
       - Run tasks with an embedded node: guide/tasks/embedded.md
   - Use queues:
       - Send and receive: guide/queues.md
@@ -167,6 +168,7 @@ nav:
       - Appends and trims: reference/appends.md
       - Worker behavior: reference/workers.md
       - Task behavior: reference/tasks.md
+      - The deploy check: reference/deploy-check.md
       - Aborts and progress: reference/aborts.md
       - Views of jobs: reference/job-views.md
       - Client behavior: reference/clients.md

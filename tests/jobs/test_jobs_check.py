@@ -75,10 +75,10 @@ def test_it_reads_the_jobs_of_every_unfinished_state_and_delivers_none(create, c
     queue = f"{prefix}default"
     sent = [old.enqueue() for _ in range(5)] + [old.using(delay="1h").enqueue()]
     with client.consumer(queue, prefetch=1) as consumer:
-        consumer.receive().ack()
-        consumer.receive().nack(reject=True)
-        consumer.receive().nack(delay=3_600)
-        consumer.receive()
+        next(consumer).ack()
+        next(consumer).nack(reject=True)
+        next(consumer).nack(delay=3_600)
+        next(consumer)
         before = [job.status().delivery_count for job in sent]
         report = create().check()
         assert [job.status().delivery_count for job in sent] == before
