@@ -14,6 +14,7 @@ returns    sends dead letters back, unless their subscription would not get them
 forwarded  returns chosen letters of a dead-letter queue
 mending    retries and cancels jobs
 run_now    makes waiting jobs ready
+log_names  the names of an application's logs
 job_logs   the logs of aborts and of progress
 aborts     asks for the abort of a job
 progress   what a job has reported

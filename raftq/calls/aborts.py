@@ -9,14 +9,8 @@ from contextlib import suppress
 from typing import Any, Final, Literal
 
 from raftq.backoff import Backoff
-from raftq.calls.job_logs import (
-    ABORTS_LOG,
-    Application,
-    JobLog,
-    JobRecord,
-    JobRef,
-    find_application,
-)
+from raftq.calls.job_logs import Application, JobLog, JobRecord, JobRef, find_application
+from raftq.calls.log_names import ABORTS_LOG
 from raftq.calls.seen import WAITING, SeenJob
 from raftq.client.administration.message_status import UNFINISHED
 from raftq.client.client import BaseClient

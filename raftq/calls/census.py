@@ -26,6 +26,8 @@ MESSAGES_MAX: Final = 20_000
 _QUEUES_MAX: Final = 200
 _FAILING_SECONDS: Final = 3.0
 _BACKLOG_SECONDS: Final = 1.5
+_SUCCESSES_MAX: Final = 1_000
+"""The count of a task ends after this many, which leaves time to find the rare tasks."""
 _FINISHED_FOREIGN_MAX: Final = 500
 """It is lower, because every queue in use has finished messages."""
 _REQUESTS_MAX: Final = 8
@@ -52,6 +54,7 @@ class TaskCount:
     task: str
     states: Counter[str] = field(default_factory=Counter)
     errors: dict[str, CommonError] = field(default_factory=dict)
+    may_have_more_successes: bool = False
 
     @property
     def failing(self) -> int:
@@ -147,7 +150,10 @@ class Census:
                     if jobs is None:
                         return
                     while jobs:  # A queue that waits for its turn must not hold on to messages.
-                        self._add(jobs.pop())
+                        count = self._add(jobs.pop())
+                        if count.states["succeeded"] > _SUCCESSES_MAX and not search.is_complete:
+                            search.unwanted_tasks.add(count.task)
+                            count.may_have_more_successes = True
 
     async def _count_failing(self, queue: Coverage) -> None:
         with suppress(RaftqError):
@@ -180,11 +186,12 @@ class Census:
                     for job in found.jobs:
                         self._add(job)
 
-    def _add(self, job: SeenJob) -> None:
+    def _add(self, job: SeenJob) -> TaskCount:
         key = job.place.queue, job.call.task
         if key not in self.tasks:
             self.tasks[key] = TaskCount(*key)
         self.tasks[key].add(job)
+        return self.tasks[key]
 
 
 def _trouble(stats: QueueStats) -> int:

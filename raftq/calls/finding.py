@@ -11,18 +11,10 @@ from typing import Final, NamedTuple
 
 from raftq.calls.format import Call
 from raftq.calls.ids import JobId, not_found
-from raftq.calls.notes import logs_named
+from raftq.calls.log_names import RESULTS_LOG, is_application_log, logs_named
 from raftq.calls.records import Record, read_records, telling_record
 from raftq.calls.scan import FOREIGN_MAX, JobScan, Leg, legs_of
-from raftq.calls.seen import (
-    RESULTS_LOG,
-    STATES,
-    Place,
-    SeenJob,
-    in_own_queue,
-    is_auxiliary_log,
-    state_of,
-)
+from raftq.calls.seen import STATES, Place, SeenJob, in_own_queue, state_of
 from raftq.client.client import AsyncClient
 from raftq.client.held import Detail, Held, HeldMessages
 from raftq.client.results import DEFAULT_SUBSCRIPTION
@@ -174,7 +166,7 @@ class JobFinder:
         for each in sorted(stats, key=lambda each: bool(each.dead_letter_sources)):
             is_used = DEFAULT_SUBSCRIPTION in each.subscriptions and each.published
             may_have_jobs = is_used or each.unavailable_partitions
-            if not may_have_jobs or is_auxiliary_log(each.name):
+            if not may_have_jobs or is_application_log(each.name):
                 continue
             try:
                 messages = await HeldMessages.open(self._client, each.name)

@@ -16,8 +16,9 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 import msgspec
 
 from raftq.calls.format import Call, call_id
+from raftq.calls.log_names import APPLICATION_LOGS, RESULTS_LOG
 from raftq.calls.reading import call_in
-from raftq.calls.seen import RESULTS_LOG, Place, SeenJob
+from raftq.calls.seen import Place, SeenJob
 from raftq.client import tracing
 from raftq.client.borrowed_keys import borrow_key, names_with_keys
 from raftq.client.client import BaseClient
@@ -26,11 +27,6 @@ from raftq.client.message import BaseMessage
 from raftq.client.results import QueueSummary
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
-
-ABORTS_LOG: Final = "raftq-aborts"
-PROGRESS_LOG: Final = "raftq-progress"
-APPLICATION_LOGS: Final = (RESULTS_LOG, ABORTS_LOG, PROGRESS_LOG)
-"""The names of an application's logs, after its prefix. They hold no jobs."""
 
 APPLICATION_LABEL: Final = "raftq-jobs"
 """The label of a queue that `Jobs` has created. Its value is the `queue_prefix`."""

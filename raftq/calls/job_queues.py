@@ -1,13 +1,13 @@
 """Tells from their statistics which queues may have jobs, and which lack a worker."""
 
-from raftq.calls.seen import is_auxiliary_log
+from raftq.calls.log_names import is_application_log
 from raftq.client.administration.stats import QueueStats
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.security.permissions import SYSTEM_QUEUES
 
 
 def may_have_jobs(queue: QueueStats) -> bool:
-    if is_auxiliary_log(queue.name) or queue.name in SYSTEM_QUEUES:
+    if is_application_log(queue.name) or queue.name in SYSTEM_QUEUES:
         return False
     return DEFAULT_SUBSCRIPTION in queue.subscriptions or bool(queue.unavailable_partitions)
 

@@ -16,8 +16,6 @@ from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.errors import AccessDenied
 
-SCHEDULES_LOG: Final = "raftq-schedules"
-FAILURES_LOG: Final = "raftq-failures"
 HEARTBEAT_SECONDS: Final = 60.0
 """A worker repeats the note of its schedules this often."""
 
@@ -77,12 +75,6 @@ class FailureNote(msgspec.Struct, array_like=True):
 def error_type(error: str) -> str:
     """The start of an error, which has none of a job's data."""
     return error.partition(":")[0][:80]
-
-
-def logs_named(suffix: str, names: Iterable[str], queue: str | None) -> list[str]:
-    """The logs of one kind that may belong to a queue, or to any. The longest prefix comes first."""
-    logs = sorted((name for name in names if name.endswith(suffix)), key=len, reverse=True)
-    return [log for log in logs if queue is None or queue.startswith(log.removesuffix(suffix))]
 
 
 async def read_worker_notes(client: BaseClient[Any], log: str) -> list[StoredNote]:

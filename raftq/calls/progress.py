@@ -3,14 +3,8 @@
 from dataclasses import dataclass
 from typing import Any
 
-from raftq.calls.job_logs import (
-    PROGRESS_LOG,
-    Application,
-    JobLog,
-    JobRecord,
-    JobRef,
-    find_application,
-)
+from raftq.calls.job_logs import Application, JobLog, JobRecord, JobRef, find_application
+from raftq.calls.log_names import PROGRESS_LOG
 from raftq.calls.seen import SeenJob
 from raftq.client.client import BaseClient
 

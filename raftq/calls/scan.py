@@ -5,6 +5,7 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from raftq.calls.log_names import is_application_log
 from raftq.calls.reading import call_in
 from raftq.calls.seen import (
     Place,
@@ -12,7 +13,6 @@ from raftq.calls.seen import (
     died_as_job,
     forwarded,
     in_own_queue,
-    is_auxiliary_log,
     origin_of,
     state_of,
 )
@@ -147,7 +147,7 @@ class JobScan:
 
     async def job_in(self, held: Held) -> SeenJob | None:
         call = call_in(held.message.body)
-        if call is None or is_auxiliary_log(held.message.queue):  # A result looks like a call.
+        if call is None or is_application_log(held.message.queue):  # A result looks like a call.
             return None
         origin = origin_of(held.message)
         is_parked = origin is not None and state_of(held.detail) == "ready"

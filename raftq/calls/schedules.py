@@ -14,13 +14,12 @@ from typing import Final, NamedTuple
 from raftq.calls.finding import JobFinder
 from raftq.calls.format import is_tick
 from raftq.calls.ids import JobId
+from raftq.calls.log_names import SCHEDULES_LOG, logs_named
 from raftq.calls.notes import (
     HEARTBEAT_SECONDS,
-    SCHEDULES_LOG,
     ScheduleNote,
     StoredNote,
     last_noted_ticks,
-    logs_named,
     read_worker_notes,
 )
 from raftq.calls.reading import call_in

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from raftq.calls.format import Call, call_id_at
 from raftq.calls.ids import JobId
-from raftq.calls.notes import FAILURES_LOG, SCHEDULES_LOG
+from raftq.calls.log_names import is_application_log
 from raftq.calls.reading import call_in, cause_of_death
 from raftq.client.held import Detail, Held
 from raftq.client.message import BaseMessage
@@ -18,17 +18,8 @@ STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
 """Those of a job that its queue still holds."""
 LISTED_STATES: Final = (*STATES, "succeeded")
 WAITING: Final = ("ready", "scheduled", "retrying")
-RESULTS_LOG: Final = "raftq-results"
-"""The name of an application's log of results, after its prefix."""
 DEAD_HEADER: Final = "raftq-dead-"
 
-_AUXILIARY_LOGS: Final = (
-    RESULTS_LOG,
-    SCHEDULES_LOG,
-    FAILURES_LOG,
-    "raftq-aborts",
-    "raftq-progress",
-)
 _NAMES: Final = {"delayed": "scheduled", "in_flight": "running", "acked": "succeeded"}
 _OUTCOMES: Final = {
     "nacked": "failed",
@@ -117,11 +108,6 @@ class SeenJob(NamedTuple):
         return _OUTCOMES.get(attempt.outcome, attempt.outcome)
 
 
-def is_auxiliary_log(queue: str) -> bool:
-    """Whether it is one of the logs that an application has beside its queues of jobs."""
-    return queue.endswith(_AUXILIARY_LOGS)
-
-
 def state_of(detail: Detail) -> str:
     """One of `STATES`, or "succeeded", "cancelled", "discarded" or "unknown"."""
     # A job that waits for a worker that knows its task has an error, but no failure.
@@ -173,7 +159,7 @@ def forwarded(call: Call, held: Held, origin: Place) -> SeenJob:
 def job_id_of(message: BaseMessage | DeadLetter) -> JobId | None:
     """The id of the job at the message's own position, if it is a job."""
     call = call_in(message.body)
-    if call is None or is_auxiliary_log(message.queue):
+    if call is None or is_application_log(message.queue):
         return None
     place = Place(message.queue, message.partition, message.offset)
     return JobId.at(call, call_id_at(call, place, message.timestamp), **place._asdict())

@@ -9,7 +9,8 @@ from raftq.calls.aborts import ABORTABLE, abort_log
 from raftq.calls.finding import Story
 from raftq.calls.job_logs import JobRef, find_application
 from raftq.calls.job_queues import lacks_worker
-from raftq.calls.notes import FAILURES_LOG, error_type, logs_named, read_failure
+from raftq.calls.log_names import FAILURES_LOG, logs_named
+from raftq.calls.notes import error_type, read_failure
 from raftq.calls.progress import Progress, progress_log
 from raftq.calls.seen import WAITING, SeenJob
 from raftq.client.client import AsyncClient

@@ -55,6 +55,8 @@ class SuccessSearch:
         self.unknown = 0
         """Finished jobs of which the queue cannot tell whether they have succeeded."""
         self.seen_tasks: set[str] = set()
+        self.unwanted_tasks: set[str] = set()
+        """The caller has enough of these. Passing a job is far cheaper than asking for its outcome."""
         self.ends = dict(ends or {})
         self._scan = scan
         self._task = task
@@ -132,7 +134,7 @@ class SuccessSearch:
         if call is None:
             return False
         self.seen_tasks.add(call.task)
-        return self._task in {None, call.task}
+        return self._task in {None, call.task} and call.task not in self.unwanted_tasks
 
 
 def _last(rows: list[Detail], count: int) -> list[Detail]:

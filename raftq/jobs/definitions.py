@@ -11,7 +11,8 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftq.calls.format import PRIORITY_MAX, Call, encode, scoped_dedup_id
-from raftq.calls.job_logs import ABORTS_LOG, APPLICATION_LABEL, PROGRESS_LOG
+from raftq.calls.job_logs import APPLICATION_LABEL
+from raftq.calls.log_names import ABORTS_LOG, PROGRESS_LOG
 from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus

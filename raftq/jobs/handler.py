@@ -132,7 +132,7 @@ class JobHandler(SupervisedHandler):
         await warn_of_abandoned_queues(client, settings, self._tasks, work.queue_names)
         self._log_queues()
         self.monitor = ApplicationMonitor(client, settings, work.queue_names)
-        addresses = client._router.pool.url_addresses  # noqa: SLF001
+        addresses = client._router.url_addresses  # noqa: SLF001
         self._check_blocking = partial(refuse_deadlock, addresses)
         self._notes = NoteWriters(client, settings, work.queue_names, work.schedules)
 

@@ -13,6 +13,7 @@
     loading      imports a handler or a hook by name
     flags        parses the text of command-line flags
     logs         escapes the text of exceptions
+    locations    the line of the application's code at which a job has failed
     health       counts of jobs, and the rules of liveness and readiness
     admin        serves them over HTTP
 

@@ -17,8 +17,10 @@ def location_of(error: BaseException, task_name: str) -> str:
     It is the application's innermost frame. That of a library would be the same for all its callers.
     """
     frames = _frames(error)
-    if not frames and error.__cause__ is not None:  # A time limit has cancelled an async task.
-        frames = _frames(error.__cause__)
+    # A time limit cancels an async task. That cancellation has the line that it was waiting in.
+    while not frames and isinstance(error, TimeoutError) and error.__context__ is not None:
+        error = error.__context__
+        frames = _frames(error)
     if not frames:
         return ""
     package = task_name.partition(".")[0]

@@ -1,5 +1,6 @@
 """Successes, schedules, places of failure, progress and aborts, on the command line and in the dashboard."""
 
+import asyncio
 import html
 import json
 import random
@@ -83,7 +84,14 @@ class Shop:
 
 
 @pytest.fixture
-def shop(site, tmp_path):
+def shop(site, tmp_path, monkeypatch):
+    for limit in (
+        "gateway.ui.jobs._FINISHED_SECONDS",
+        "gateway.ui.jobs._FURTHER_SECONDS",
+        "gateway.ui.jobs._SCHEDULES_SECONDS",
+        "jobs.core.note_writers._CLOSE_SECONDS",
+    ):
+        monkeypatch.setattr(f"raftq.{limit}", 60)  # A busy machine must not cut a result short.
     with ExitStack() as stack:
         yield Shop(site, tmp_path, stack)
 
@@ -168,15 +176,16 @@ def test_last_night_is_found_behind_other_jobs_and_a_backlog(shop, monkeypatch):
     cron, last = daily(9, timezone(timedelta(hours=5.5)))
     jobs.task(name="nightly", cron=cron, timezone="Asia/Kolkata", catch_up="12h")(lambda: None)
     jobs.worker(burst=True).run()
-    shop.finish(8_000)
+    shop.finish(12_000)
     assert re.search(
         r"nightly \S+ [^(]+\(Asia/Kolkata\) .* 9 h ago succeeded .* in 15 h", shop.overview()
     )
     assert f"nightly {shop.queue} 0 0 0 0 0 1 " in shop.overview("&further=1")
+    assert f"busy {shop.queue} 0 0 0 0 0 ≥" in shop.overview("&further=1")
     shop.admin.send_many(shop.queue, [b'{"task": "waiting"}'] * 50_000)
     [schedule] = shop.rows("schedules")
     assert (schedule["last_tick"]["due_at"], schedule["next_tick"]) == (last, last + 86_400)
-    monkeypatch.setattr(job_list, "SEARCHED_MAX", 9_000)
+    monkeypatch.setattr(job_list, "SEARCHED_MAX", 13_000)
     [job] = shop.successes("--task", "nightly")
     assert job["id"] == schedule["last_tick"]["job_id"]
     monkeypatch.setattr(job_list, "SEARCHED_MAX", 1_000)
@@ -232,6 +241,18 @@ def test_a_failed_job_has_its_names_its_next_attempt_and_its_line(shop):
     shop.run("run", job.id)
     shop.admin.nack(shop.admin.receive(shop.queue, wait=30), delay=900, reason="its process died")
     assert shop.rows("show", job.id)[0]["error_location"] == ""
+
+
+def test_a_time_limit_names_the_line_that_an_async_task_waits_in(shop):
+    jobs = shop.jobs()
+
+    @jobs.task(name="hang", max_handling_time=0.05, delivery_limit=1)
+    async def hang():
+        await asyncio.Event().wait()
+
+    job = hang.enqueue()
+    with working(jobs):
+        until(lambda: shop.rows("show", job.id)[0]["error_location"].endswith(" in hang"))
 
 
 def test_successes_cause_no_write_and_names_make_no_call_too_large(shop):

@@ -1,9 +1,11 @@
-"""An application finds a dead job whose message its log has dropped."""
+"""Jobs whose messages their log has dropped."""
 
 import pytest
 from support.server_world import World
 
 from raftq.calls.format import Call, encode
+from raftq.calls.scan import JobScan
+from raftq.calls.successes import SuccessList, SuccessSearch
 from raftq.errors import JobNotFound
 from raftq.jobs import Jobs
 from raftq.jobs.cluster import ClusterJobs
@@ -25,6 +27,23 @@ def test_a_dead_job_is_found_after_its_message_was_removed(removal):
         for other in (f"q:0:0:{'8' * 32}", f"q:0:9:{token}", f"q:9:0:{token}"):
             with pytest.raises(JobNotFound):
                 await cluster_jobs.find(other)
+
+    with World("n1", groups=1) as world:
+        world.carry_out(scenario)
+
+
+def test_successes_end_where_the_log_does_and_omit_deleted_keys():
+    async def scenario(client):
+        await client.create_queue("q", retain="log", index_keys=True, audit_retention=0)
+        for number in range(5):
+            await client.send("q", encode(Call(task="t", args=[number])), key=b"%d" % number)
+            await client.ack(await client.receive("q"))
+        await client.trim("q", before=2)
+        await client.delete_key("q", b"3")
+        found = SuccessList(SuccessSearch(JobScan(client), "q"), None)
+        await found.fill()
+        assert [job.call.args for job in found.jobs] == [[4], [2]]
+        assert (found.since, found.next_ends) == (found.jobs[-1].enqueued_at, None)
 
     with World("n1", groups=1) as world:
         world.carry_out(scenario)

@@ -18,14 +18,14 @@ from raftq.gateway.ui.job_lookup import find_story
 from raftq.gateway.ui.visit import Context, Params, Visit
 
 TASKS_SHOWN: Final = 200
-FINISHED_MAX: Final = 5_000
+FINISHED_MAX: Final = 10_000
 """Successes are counted among this many of a queue's messages."""
 _FINISHED_SECONDS: Final = 2.0
 _FURTHER_MAX: Final = 500_000
 """The same, on request."""
 _FURTHER_SECONDS: Final = 10.0
 _SCHEDULES_SECONDS: Final = 3.0
-_LIVE_FINISHED_MAX: Final = 15_000
+_LIVE_FINISHED_MAX: Final = 25_000
 _LIVE_MESSAGES_MAX: Final = 2_000
 """A page that has read more does not refresh itself, which would keep the gateway busy."""
 
@@ -68,6 +68,8 @@ async def overview(visit: Visit, params: Params) -> Context:
     partial_totals = set[str]().union(*partial.values())
     if any(each.unreadable or not each.examined.total() for each in gaps):
         partial_totals.update(STATES)  # Whole tasks may be missing.
+    if any(each.may_have_more_successes for each in tasks):
+        partial_totals.add("succeeded")
     examined = sum(each.examined.total() for each in census.coverage.values())
     searches = census.successes.values()
     finished = sum(each.examined for each in searches)

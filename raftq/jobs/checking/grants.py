@@ -3,8 +3,7 @@
 import shlex
 from collections.abc import Iterable, Iterator
 
-from raftq.calls.job_logs import ABORTS_LOG, PROGRESS_LOG
-from raftq.calls.notes import FAILURES_LOG, SCHEDULES_LOG
+from raftq.calls.log_names import ABORTS_LOG, FAILURES_LOG, PROGRESS_LOG, SCHEDULES_LOG
 from raftq.jobs.checking.deployment import Deployment, Need
 from raftq.jobs.checking.gather import Facts
 from raftq.jobs.core.findings import Finding

@@ -20,10 +20,9 @@ import msgspec
 
 from raftq.calls.format import MalformedTask, call_id_at, decode
 from raftq.calls.ids import JobId
+from raftq.calls.log_names import FAILURES_LOG, SCHEDULES_LOG
 from raftq.calls.notes import (
-    FAILURES_LOG,
     HEARTBEAT_SECONDS,
-    SCHEDULES_LOG,
     FailureNote,
     ScheduleNote,
     TickNote,
@@ -37,8 +36,9 @@ from raftq.client.borrowed_keys import borrow_key
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
+from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import Receipt
-from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
+from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.core.queues import provide_queue
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.core.workload import TaskSchedule
@@ -70,6 +70,7 @@ class _NoteLog:
         self._client = client
         self._settings = settings
         self._kind = kind
+        self._producer: Producer | None = None
         self._checked_id: int | None = None
         self._refused_at: float | None = None
 
@@ -123,6 +124,8 @@ class _NoteLog:
         elif has_encrypted_queue:
             raise InvalidArgument("that log is not encrypted, but a queue is; delete the log")
         self._checked_id = found.id
+        self.drop_pending()
+        self._producer = self._client.producer(self.name)
 
     def _lenders(self) -> list[str]:
         """A log without a key of its own takes that of the log of results, or else of the queues."""
@@ -132,8 +135,13 @@ class _NoteLog:
 
     async def append(self, note: object) -> None:
         """Raises: RaftqError."""
-        body = msgspec.json.encode(note)
-        await tracing.nested(partial(self._client.send, self.name, body))
+        assert self._producer is not None, "`provide` comes first"
+        await tracing.nested(partial(self._producer.send, msgspec.json.encode(note)))
+
+    def drop_pending(self) -> None:
+        """Give up the notes in flight, for which the client's `close` would wait through an outage."""
+        if self._producer is not None:
+            self._producer.stop(ConnectionFailed("the note was given up"))
 
 
 class _FailureWriter:
@@ -286,8 +294,10 @@ class NoteWriters:
     ) -> None:
         consumed = [settings.queue(name) for name in queue_names]
         used = sorted({*consumed, *(each.schedule.queue for each in schedules)})
-        self._failures = _FailureWriter(_NoteLog(client, settings, FAILURES_LOG, consumed))
+        failures_log = _NoteLog(client, settings, FAILURES_LOG, consumed)
         schedules_log = _NoteLog(client, settings, SCHEDULES_LOG, used)
+        self._logs = failures_log, schedules_log
+        self._failures = _FailureWriter(failures_log)
         self._schedules = _ScheduleWriter(client, schedules_log, schedules)
         self._tasks = [
             asyncio.create_task(self._failures.run()),
@@ -311,3 +321,5 @@ class NoteWriters:
                     await self._schedules.note_stop()
         finally:
             await cancel_all(self._tasks)
+            for each in self._logs:
+                each.drop_pending()

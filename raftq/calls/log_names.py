@@ -1,0 +1,21 @@
+"""The names of an application's logs, after its prefix. They hold no jobs."""
+
+from collections.abc import Iterable
+from typing import Final
+
+RESULTS_LOG: Final = "raftq-results"
+ABORTS_LOG: Final = "raftq-aborts"
+PROGRESS_LOG: Final = "raftq-progress"
+SCHEDULES_LOG: Final = "raftq-schedules"
+FAILURES_LOG: Final = "raftq-failures"
+APPLICATION_LOGS: Final = (RESULTS_LOG, ABORTS_LOG, PROGRESS_LOG, SCHEDULES_LOG, FAILURES_LOG)
+
+
+def is_application_log(queue: str) -> bool:
+    return queue.endswith(APPLICATION_LOGS)
+
+
+def logs_named(suffix: str, names: Iterable[str], queue: str | None) -> list[str]:
+    """The logs of one kind that may belong to a queue, or to any. The longest prefix comes first."""
+    logs = sorted((name for name in names if name.endswith(suffix)), key=len, reverse=True)
+    return [log for log in logs if queue is None or queue.startswith(log.removesuffix(suffix))]
