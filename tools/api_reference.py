@@ -29,7 +29,7 @@ SECTIONS = {
         ),
         *(
             f"raftq.jobs.{name}"
-            for name in ("Batch", "Context", "Failure", "Recorded", "RecordedCall")
+            for name in ("Batch", "Context", "Failure", "Progress", "Recorded", "RecordedCall")
         ),
     ],
     "Options": [f"raftq.client.options.{kind}Options" for kind in ("Queue", "Message", "Many")],

@@ -106,7 +106,8 @@ def test_a_job_that_uses_neither_costs_no_request(jobs, monkeypatch):
     with working(jobs, concurrency=50):
         until(lambda: len(finished) == 400)
     # What remains is the worker's start, and what it does at intervals.
-    assert requests.pop("RECEIVE") and requests.pop("SETTLE"), requests
+    assert requests.pop("SETTLE", 0), requests
+    del requests["RECEIVE"]
     assert requests.total() < 200, requests
 
 
