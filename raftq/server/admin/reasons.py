@@ -40,7 +40,7 @@ from raftq.queue.ordering.message_groups import SEARCH_WINDOW
 from raftq.queue.ordering.per_key import WINDOW
 from raftq.queue.state.throttle import PAUSED
 from raftq.server.admin.limit_reasons import limit_reasons
-from raftq.server.admin.topic_reasons import near_miss, queue_full
+from raftq.server.admin.topic_reasons import near_miss_text, queue_full_text
 from raftq.server.stats.failures import DIED_WITHIN_MINUTES, REPEATED_FAILURES, Failures, is_failing
 from raftq.server.stats.lease_clients import RECENT_MICROS
 from raftq.server.stats.rates import WINDOW_SECONDS
@@ -159,9 +159,10 @@ def reasons(state: Situation) -> Iterator[Reason]:
     for node in state.full:
         yield Reason("disk_full", full_text(node), {"node": node})
     if state.fullest is not None:
-        yield Reason(*queue_full(state.queue, state.config.overflow, state.fullest))
+        text = queue_full_text(state.queue, state.config.overflow, state.fullest)
+        yield Reason("queue_full", text, dict(state.fullest))
     if state.near_miss is not None:
-        yield Reason(*near_miss(state.near_miss))
+        yield Reason("near_miss", near_miss_text(state.near_miss), state.near_miss._asdict())
     if state.not_forwarded:
         yield _not_forwarded(state, state.not_forwarded)
     if state.status is not None:

@@ -9,7 +9,6 @@ from raftq.plurals import counted
 from raftq.queue.config import REJECT
 from raftq.queue.producing.largest_backlog import largest_backlog
 from raftq.queue.state.partition import Partition
-from raftq.server.admin.limit_reasons import Finding
 from raftq.wire.operations.internal import FullPartition
 
 _NEARLY_FULL: Final = 0.9
@@ -43,25 +42,23 @@ def fullest(partitions: Iterable[FullPartition]) -> FullPartition | None:
     return max(partitions, key=lambda each: each["used"] / each["limit"], default=None)
 
 
-def queue_full(queue: str, overflow: str, full: FullPartition) -> Finding:
+def queue_full_text(queue: str, overflow: str, full: FullPartition) -> str:
     name = full["subscription"]
     if overflow == REJECT:
         effect = "a message that does not fit is refused, whichever wants it"
     else:
         effect = "new messages evict the oldest of any"
     command = shlex.join(["raftq", "queue", "why", queue, f"--subscription={name}"])
-    text = (
+    return (
         f"subscription {name!r} fills the queue, with {counted(full['messages'], 'message')} in "
         f"partition {full['partition']}, which uses {full['used']} of the {full['limit']} that "
         f"{full['option']} allows it. All subscriptions share that limit, so {effect}. Consume or "
         f"unsubscribe it, or raise the limit; `{command}` shows what it waits for"
     )
-    return "queue_full", text, dict(full)
 
 
-def near_miss(miss: NearMiss) -> Finding:
-    text = (
+def near_miss_text(miss: NearMiss) -> str:
+    return (
         f"the filter has rejected messages only for a header's type: {miss}. Send that type, or "
         "give the filter the value in both types"
     )
-    return "near_miss", text, miss._asdict()
