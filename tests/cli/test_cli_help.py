@@ -40,7 +40,7 @@ def test_the_commands_that_scripts_rely_on_are_there():
         federation shard add, federation shard remove,
         federation add, federation remove, federation status, federation drain, federation move, federation create, federation delete, mirror,
         backup create, backup list, backup verify, backup prune, backup restore, archive, bench ageing, bench applications, bench neighbours,
-        dead list, dead peek, dead redrive, dead purge, worker, tls init, tls renew
+        dead list, dead peek, dead redrive, dead return, dead purge, worker, tls init, tls renew
     """
     names = {tuple(name.split()) for name in expected.split(",")}
     assert sorted(COMMANDS) == sorted(names)

@@ -166,16 +166,20 @@ def test_the_letter_of_a_deleted_subscription_moves_only_to_a_named_destination(
     assert received(client, "default") == [b"paid"]
 
 
-def test_a_retry_says_that_a_job_stays_dead(node, client, http, monkeypatch):
+@pytest.mark.parametrize("tool", ["command", "dashboard"])
+def test_a_retry_says_that_a_job_stays_dead(node, client, http, monkeypatch, tool):
     async def unsubscribe_meanwhile(own_client, _holder):
         await own_client.unsubscribe("orders", "default")
 
     bury(client, ["paid"])
-    client.send("orders", b'{"task": "charge"}')
+    client.send("orders", json.dumps({"task": "charge", "id": "0" * 32}).encode())
+    job_id = "orders:0:1:" + "0" * 32
     client.nack(client.receive("orders"), reject=True)
     until(lambda: client.describe_queue("dead").depth == 2)
     monkeypatch.setattr("raftq.calls.mending.check_removal", unsubscribe_meanwhile)
     text = "left 1 job dead: subscription default of orders no longer exists"
-    assert text in command(node, "job retry --queue orders").output
-    client.subscribe("orders", "default")
-    assert text in press(http, "/ui/jobs/retry", queue="orders", task="charge")
+    if tool == "command":
+        assert text in command(node, f"job retry {job_id}").output
+    else:
+        assert text in press(http, "/ui/jobs/job/retry", id=job_id)
+    assert client.describe_queue("dead").ready == 2
