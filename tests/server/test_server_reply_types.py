@@ -140,12 +140,6 @@ async def use_queues(client):
     assert await client.largest_keys("keyed")
     await client.list_queues()
     await client.queue_stats()
-    await client.create_queue("topic")
-    await client.subscribe("topic", "billing", filter={"type": "a"})
-    await client.update_subscription("topic", "billing", filter={"type": "b"})
-    await client.subscribe("topic", "billing", filter={"type": "a"})
-    await call(ops.SUBSCRIPTION_FILTER(name="topic", subscription="billing", partition=0))
-    await client.delete_queue("topic")
     await client.cursors("q")
     await client.drop_cursor("q", "c")
     await call(ops.REMOVE_HOLD(name="q", hold="h"))
@@ -375,6 +369,15 @@ def use_cluster(world, wire):
     control(do="remove_node", name="n4", dry_run=True)
 
 
+async def use_filters(client):
+    await client.create_queue("topic")
+    await client.subscribe("topic", "billing", filter={"type": "a"})
+    await client.update_subscription("topic", "billing", filter={"type": "b"})
+    await client.subscribe("topic", "billing", filter={"type": "a"})
+    await client._call(ops.SUBSCRIPTION_FILTER(name="topic", subscription="billing", partition=0))
+    await client.delete_queue("topic")
+
+
 def test_every_operation_matches_its_declaration(monkeypatch):
     answered, found = set(), set()
     handle = OperationDispatcher.handle
@@ -406,6 +409,7 @@ def test_every_operation_matches_its_declaration(monkeypatch):
         use_moves(world, wire)
         use_guests(wire)
         use_standbys(world)
+        world.call(use_filters)
         world.call(use_shards)
         use_cluster(world, wire)
     assert found == set()

@@ -14,7 +14,8 @@ from raftq.client.level_notice import level_notice
 
 _OLD_RELEASES: Final = (
     "consumers and workers of raftq 0.7.0 with filter= or --filter must upgrade first: they stop at a "
-    "message that their own filter does not match. Backups and standbys of 0.7.0 refuse this queue"
+    "message that their own filter does not match. Upgrade any that has stopped, and do not unsubscribe. "
+    "Backups and standbys of 0.7.0 refuse this queue"
 )
 
 
