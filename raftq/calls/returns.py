@@ -16,14 +16,14 @@ from typing import Any, Final, Protocol
 
 from raftq.calls.format import level_of
 from raftq.calls.reading import call_in
+from raftq.client.api import QueueClient
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import Keyring
-from raftq.client.message import BaseMessage
+from raftq.client.message import BaseMessage, Message
 from raftq.client.producing.receipts import Receipt
 from raftq.client.returning import Copy, copies_of, filter_refusal, missing_refusal
 from raftq.endings import FILTERED, SETTLED_BEFORE
 from raftq.errors import InvalidArgument, RaftqError, UnsupportedVersion
-from raftq.federation.client import AsyncFederatedClient
 from raftq.queue_options import wants_marked_bodies
 
 SHOWN_DEDUP_ID: Final = "aws.MessageDeduplicationId"
@@ -49,7 +49,7 @@ class Queue(Protocol):
 class Return:
     """The way from one dead-letter queue to one target. Its methods raise `RaftqError`."""
 
-    client: AsyncClient | AsyncFederatedClient
+    client: QueueClient[Message]
     source: Queue
     target: Queue
     keyring: Keyring | None
@@ -149,8 +149,8 @@ class Return:
         self, receipts: dict[BaseMessage, Receipt], copies: dict[BaseMessage, Copy]
     ) -> Kept:
         """Return the letters whose stored copies have not reached their subscriptions."""
-        if isinstance(self.client, AsyncFederatedClient):
-            return {}  # Its queues have no filters.
+        if not isinstance(self.client, AsyncClient):
+            return {}  # A federation's queues have no filters.
         by_receiver: dict[str, dict[BaseMessage, Receipt]] = defaultdict(dict)
         for letter, receipt in receipts.items():
             if receiver := copies[letter].receiver:

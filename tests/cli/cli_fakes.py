@@ -165,6 +165,9 @@ class FakeClient:
     async def _call(self, request):
         raise ProtocolError("no operation is called that")
 
+    async def get_queue(self, name):
+        return SUMMARY
+
     async def list_queues(self):
         self._asked("list_queues")
         return [SUMMARY, QueueSummary("a", 4, {}, 1, "creating")]

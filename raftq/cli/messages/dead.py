@@ -87,6 +87,8 @@ def list_dead_letters(
         found = await client.dead_letters(
             name, subscription=subscription, reason=reason, limit=limit, partition=partition
         )
+        if found or as_json:
+            return found, None
         return found, await find_forwarding(client, servers, Origin(name, subscription, reason))
 
     letters, forwarding = with_client(servers, read)
