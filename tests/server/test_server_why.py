@@ -446,7 +446,7 @@ def test_every_code_is_explained_to_operators():
     source = (root / "raftq" / "server" / "admin" / "reasons.py").read_text(encoding="utf-8")
     page = (root / "docs/operating/why-is-my-queue-not-moving.md").read_text(encoding="utf-8")
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
-    assert len(codes) == 21
+    assert len(codes) == 23
     slow = [code for code, _ in _SLOW.values()]
     assert {*codes, "paused", *limit_reasons._CAUSES, *slow} == set(
         re.findall(r"^\| `(\w+)`", page, re.MULTILINE)
