@@ -29,7 +29,14 @@ from raftq.env.threads import RealThread
 CLIENTS = [raftq.AsyncClient, raftq.Client, raftq.AsyncFederatedClient, raftq.FederatedClient]
 
 INTERNAL = {
-    *("put_back", "isolate_after", "current_info", "start_suspect", "finish_suspect"),
+    *(
+        "put_back",
+        "isolate_after",
+        "current_info",
+        "confirm_held",
+        "start_suspect",
+        "finish_suspect",
+    ),
     *("settle_ack", "settle_nack", "settle_extend", "settled", "ack_nowait", "take_ready", "join"),
     *("batch_done", "other_outbox", "ended", "is_done", "stop", "try_send_many", "is_open"),
     *("when_done", "review", "is_unsettled"),

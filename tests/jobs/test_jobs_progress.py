@@ -83,7 +83,7 @@ def test_a_job_that_uses_neither_costs_no_request(jobs, monkeypatch):
     send = Connection.send
 
     def counted(connection, kind, *arguments):
-        requests[FrameKind(kind).name] += 1
+        requests[kind] += 1
         return send(connection, kind, *arguments)
 
     @jobs.task(name="task")
@@ -106,8 +106,8 @@ def test_a_job_that_uses_neither_costs_no_request(jobs, monkeypatch):
     with working(jobs, concurrency=50):
         until(lambda: len(finished) == 400)
     # What remains is the worker's start, and what it does at intervals.
-    assert requests.pop("SETTLE", 0), requests
-    del requests["RECEIVE"]
+    assert requests.pop(FrameKind.SETTLE, 0), requests
+    del requests[FrameKind.RECEIVE]
     assert requests.total() < 200, requests
 
 
