@@ -38,7 +38,7 @@ def differences(queue: QueueSummary, given: Mapping[str, Any]) -> Iterator[str]:
     options: Mapping[str, Any] = queue.options
     for name, value in given.items():
         if name == "labels":
-            present = _declared_labels(options.get(name, {}))
+            present: object = _declared_labels(options.get(name, {}))
             is_same = present == _declared_labels(value or {})
         else:
             option = OPTIONS[name]
