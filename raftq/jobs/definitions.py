@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftq.calls.format import PRIORITY_MAX, Call, encode, scoped_dedup_id
 from raftq.calls.job_logs import APPLICATION_LABEL
-from raftq.calls.log_names import ABORTS_LOG, PROGRESS_LOG
+from raftq.calls.log_names import APPLICATION_LOGS
 from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
@@ -69,10 +69,10 @@ class Definition(Declaration):
     def check(self, settings: Settings) -> None:
         """Raises: InvalidArgument, InvalidQueueName."""
         settings.check_key_name(self.queue_name)
-        if self.queue_name in {ABORTS_LOG, PROGRESS_LOG}:
-            raise InvalidArgument(f"the queue {self.queue_name!r} is a log of raftq; use another")
         if self.queue_name == RESULTS_LOG:
             raise InvalidArgument(f"the queue {RESULTS_LOG!r} is the log of results; use another")
+        if self.queue_name in APPLICATION_LOGS:
+            raise InvalidArgument(f"the queue {self.queue_name!r} is a log of raftq; use another")
         check_priority(self.priority)
         self.check_templates()
         self._check_unique()

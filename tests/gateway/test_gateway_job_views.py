@@ -78,7 +78,7 @@ class Shop:
     def finish(self, count):
         self.admin.send_many(self.queue, [b'{"task": "busy"}'] * count)
         while count:
-            messages = self.admin.receive(self.queue, max_messages=count, wait=30)
+            messages = self.admin.receive(self.queue, max_messages=10_000, wait=30)
             self.admin.ack(messages)
             count -= len(messages)
 

@@ -123,9 +123,10 @@ class _NoteLog:
             borrow_key(self._client, self.name, self._lenders())
         elif has_encrypted_queue:
             raise InvalidArgument("that log is not encrypted, but a queue is; delete the log")
-        self._checked_id = found.id
         self.drop_pending()
         self._producer = self._client.producer(self.name)
+        await self._producer.open()
+        self._checked_id = found.id
 
     def _lenders(self) -> list[str]:
         """A log without a key of its own takes that of the log of results, or else of the queues."""
