@@ -38,6 +38,8 @@ _FOREIGN: Final = Misfit(
 class JobsDeployment(Deployment):
     """Without `is_whole`, the worker has chosen its queues, and the check leaves out the others."""
 
+    has_progress = True
+
     tasks: Registry
     plan: WorkerPlan
     is_whole: bool

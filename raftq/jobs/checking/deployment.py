@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from raftq.calls.format import Call
 from raftq.client.client import BaseClient
@@ -35,6 +35,9 @@ class Misfit(NamedTuple):
 @dataclass(frozen=True, kw_only=True)
 class Deployment(ABC):
     """A worker that has not started. A `queue_name` is the application's, without the prefix."""
+
+    has_progress: ClassVar[bool] = False
+    """Whether its tasks can report progress."""
 
     settings: Settings
     work: Workload

@@ -58,7 +58,8 @@ def _optional_needs(deployment: Deployment) -> Iterator[Need]:
     aborting = "stop aborted jobs"
     for permission in "send", "receive":
         yield Need(permission, prefix + ABORTS_LOG, aborting)
-        yield Need(permission, prefix + PROGRESS_LOG, "keep the progress of jobs")
+        if deployment.has_progress:
+            yield Need(permission, prefix + PROGRESS_LOG, "keep the progress of jobs")
         if deployment.work.schedules:
             yield Need(permission, prefix + SCHEDULES_LOG, "record its schedules for the Jobs page")
     for name in deployment.work.queue_names:
