@@ -12,7 +12,6 @@ from raftq.version import VERSION as __version__  # noqa: N811 - the name that P
 if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
 
-    from raftq.client.administration.filter_changes import SubscriptionUpdate
     from raftq.client.administration.stats import QueueStats, SubscriptionStats
     from raftq.client.administration.users import AccessKey, Quota, SigningKey, Token
     from raftq.client.api import QueueClient, QueueConsumer, QueueProducer
@@ -46,6 +45,7 @@ if TYPE_CHECKING:
         Reason,
         Redriven,
         SubscriptionCounts,
+        SubscriptionUpdate,
     )
     from raftq.client.tracing import enable_tracing, process_span
     from raftq.client.transactions.transaction import Transaction
@@ -208,7 +208,6 @@ __all__ = [
 ]
 
 _MODULES = {
-    "client.administration.filter_changes": "SubscriptionUpdate",
     "client.administration.stats": "QueueStats SubscriptionStats",
     "client.administration.users": "AccessKey Quota SigningKey Token",
     "client.api": "QueueClient QueueConsumer QueueProducer",
@@ -221,7 +220,7 @@ _MODULES = {
     "client.producing.producer": "Producer",
     "client.producing.receipts": "PendingReceipt Receipt Receipts",
     "client.reading.by_key": "KeyHistory",
-    "client.results": "Attempt DeadLetter DeletedData KeyBacklog MessageStatus Outlook PartitionDescription QueueDescription QueueSummary Reason Redriven SubscriptionCounts",
+    "client.results": "SubscriptionUpdate Attempt DeadLetter DeletedData KeyBacklog MessageStatus Outlook PartitionDescription QueueDescription QueueSummary Reason Redriven SubscriptionCounts",
     "client.tracing": "enable_tracing process_span",
     "client.transactions.transaction": "Transaction",
     "federation.blocking": "BlockingFederatedConsumer BlockingFederatedProducer FederatedClient",

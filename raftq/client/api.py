@@ -10,14 +10,19 @@ from types import TracebackType
 from typing import Protocol, Self, TypedDict, Unpack
 
 from raftq.batch import Headers
-from raftq.client.administration.filter_changes import SubscriptionUpdate
 from raftq.client.consuming.leases import Lease, LeaseResult
 from raftq.client.encryption import Keys
 from raftq.client.message import BaseMessage, Message_co
 from raftq.client.options import ManyOptions, MessageOptions, QueueOptions, Start
 from raftq.client.ports import Outside
 from raftq.client.producing.receipts import Receipt
-from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven
+from raftq.client.results import (
+    DeadLetter,
+    QueueDescription,
+    QueueSummary,
+    Redriven,
+    SubscriptionUpdate,
+)
 from raftq.client.transport.credentials import Credentials
 from raftq.client.transport.tls import Trust
 from raftq.filters import Filter

@@ -8,6 +8,7 @@ from raftq.batch import HeaderValue
 from raftq.client.compat.pickles import added_fields
 from raftq.client.options import QueueOptions, public_options
 from raftq.client.ports import SECOND_US
+from raftq.filters import FilterValue
 from raftq.wire.operations import StoredConfig
 
 DEFAULT_SUBSCRIPTION: Final = "default"
@@ -373,3 +374,17 @@ class Redriven:
 
     count: int
     by_reason: Mapping[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionUpdate:
+    """What `update_subscription` has done, or in a dry run would do."""
+
+    filter: dict[str, list[FilterValue]]
+    """The new filter."""
+    previous_filter: dict[str, list[FilterValue]]
+    """The filter that it replaces."""
+    changed: bool
+    """False if the subscription had this filter already."""
+    raised_groups: tuple[int, ...]
+    """The groups whose logs this change is the first to raise to feature level 8."""

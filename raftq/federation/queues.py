@@ -14,7 +14,6 @@ from raftq.client.administration.existing import (
     differences,
     log_differences,
 )
-from raftq.client.administration.filter_changes import SubscriptionUpdate
 from raftq.client.administration.unread import check_read
 from raftq.client.compat.pickles import added_fields
 from raftq.client.options import QueueOptions, Start, read_queue_options
@@ -25,6 +24,7 @@ from raftq.client.results import (
     QueueDescription,
     QueueSummary,
     Redriven,
+    SubscriptionUpdate,
 )
 from raftq.errors import (
     AccessDenied,

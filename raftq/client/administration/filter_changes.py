@@ -1,29 +1,15 @@
 """Changes the filter of a subscription, and finds out whether it was changed."""
 
-from dataclasses import dataclass
 from functools import partial
 
 from raftq import levels
 from raftq.client.compat import older_nodes
+from raftq.client.results import SubscriptionUpdate
 from raftq.client.transport.routing import Router
 from raftq.errors import Busy, InvalidArgument, ProtocolError, RaftqError, UnsupportedVersion
-from raftq.filters import Filter, FilterValue, decode_filter, encode_filter
+from raftq.filters import Filter, decode_filter, encode_filter
 from raftq.wire import operations as ops
 from raftq.wire.control import check_queue_name, check_subscription
-
-
-@dataclass(frozen=True, slots=True)
-class SubscriptionUpdate:
-    """What `update_subscription` has done, or in a dry run would do."""
-
-    filter: dict[str, list[FilterValue]]
-    """The new filter."""
-    previous_filter: dict[str, list[FilterValue]]
-    """The filter that it replaces."""
-    changed: bool
-    """False if the subscription had this filter already."""
-    raised_groups: tuple[int, ...]
-    """The groups whose logs this change is the first to raise to feature level 8."""
 
 
 async def update_filter(

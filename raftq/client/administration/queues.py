@@ -18,7 +18,7 @@ from raftq.client.administration.existing import (
     differences,
     log_differences,
 )
-from raftq.client.administration.filter_changes import SubscriptionUpdate, update_filter
+from raftq.client.administration.filter_changes import update_filter
 from raftq.client.administration.message_status import StatusLookup
 from raftq.client.administration.positions import locate, read_references
 from raftq.client.administration.stats import (
@@ -58,6 +58,7 @@ from raftq.client.results import (
     Reason,
     Redriven,
     SubscriptionCounts,
+    SubscriptionUpdate,
 )
 from raftq.client.transport.connection import ATTEMPT_SECONDS
 from raftq.client.transport.paging import fetch_pages, fetch_status
