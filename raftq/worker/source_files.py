@@ -53,13 +53,12 @@ def _directories_of(module: str) -> list[Path]:
 
 def changed_sources(directories: Sequence[Path]) -> Iterator[list[Path]]:
     """Yield, after each scan, the files that were added, changed or removed since the one before."""
-    known = None
+    known = _scan(directories)
     while True:
         began = time.process_time()
         found = _scan(directories)
         pause = _PAUSE_SECONDS + _PAUSE_FACTOR * (time.process_time() - began)
-        differing = () if known is None else known.items() ^ found.items()
-        yield sorted({Path(name) for name, _ in differing})
+        yield sorted({Path(name) for name, _ in known.items() ^ found.items()})
         known = found
         time.sleep(min(pause, _PAUSE_SECONDS_MAX))
 
