@@ -93,7 +93,7 @@ class WakeLoad(SideLoad):
             positions += [(each.partition, each.offset) for each in messages]
         with suppress(QueueFull):
             body = b"woken %d" % next(self._numbers)
-            receipt = await client.send(name, body, key=b"a", delay=delay)
+            receipt = await client.send(name, body, key=b"a", delay=delay, acks="quorum")
             positions.append((receipt.partition, receipt.offset))
         await self._wake(client, name, DEFAULT_SUBSCRIPTION, positions)
 
