@@ -23,6 +23,7 @@ from raftq.client import tracing
 from raftq.client.borrowed_keys import borrow_key, names_with_keys
 from raftq.client.client import BaseClient
 from raftq.client.held import Held, HeldMessages
+from raftq.client.looking import once_created
 from raftq.client.message import BaseMessage
 from raftq.client.results import QueueSummary
 from raftq.endings import FORMER_DEAD_LETTERS
@@ -91,7 +92,7 @@ class JobLog(Generic[Record]):
     async def find(self) -> QueueSummary | None:
         """Return the log if it exists. A prefix may leave no room for its name."""
         with suppress(QueueNotFound, InvalidQueueName):
-            return await self.client.get_queue(self.name)
+            return await once_created(self.client, await self.client.get_queue(self.name))
         return None
 
     async def provide(self, queue: QueueSummary) -> QueueSummary:

@@ -14,7 +14,8 @@ from raftq.errors import RaftqError
 from raftq.observability.histogram import Histogram
 from raftq.worker.shutdown import ShutdownDeadline
 
-OUTCOMES: Final = ("succeeded", "failed", "abandoned", "aborted")
+OUTCOMES: Final = ("succeeded", "failed", "abandoned")
+"""Those of every worker. "aborted" appears with the first abort."""
 
 _CHECK_INTERVAL_SECONDS: Final = 2.0
 _CHECK_SECONDS: Final = 5.0
@@ -31,6 +32,8 @@ class EndedJobs:
         self.durations = Histogram()
 
     def add(self, outcome: str, duration_us: int) -> None:
+        if outcome not in self.ended:  # The admin port's thread may be iterating over it.
+            self.ended = self.ended | {outcome: 0}
         self.ended[outcome] += 1
         self.durations.observe(duration_us)
 

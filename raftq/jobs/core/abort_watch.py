@@ -19,6 +19,7 @@ from raftq.calls.aborts import AbortLog
 from raftq.calls.job_logs import JobRef, held_job, place_of
 from raftq.calls.seen import Place
 from raftq.client.held import Detail
+from raftq.client.looking import may_exist
 from raftq.client.message import BaseMessage
 from raftq.client.results import QueueSummary
 from raftq.endings import DELIVERY_LIMIT, TTL_EXPIRED
@@ -28,6 +29,8 @@ from raftq.jobs.core.log_tail import LogTail
 
 _LOOK_SECONDS: Final = 1.0
 """How often a worker looks for a log that does not exist yet."""
+_CHEAP_LOOKS: Final = 60
+"""After this many it asks the leader, in case its own node is cut off."""
 _GRANTS_SECONDS: Final = 10.0
 _PATIENCE_SECONDS: Final = 2.0
 """How long an outage may hold up the jobs of an application that may have no aborts at all."""
@@ -82,7 +85,10 @@ class AbortWatch:
                 self._found_at = asyncio.get_running_loop().time()
                 return found
             self._is_ready.set()
-            await asyncio.sleep(_LOOK_SECONDS)
+            for _ in range(_CHEAP_LOOKS):
+                await asyncio.sleep(_LOOK_SECONDS)
+                if await may_exist(self._client, self._log.name):
+                    break
 
     async def _read(self, found: QueueSummary, on_abort: Callable[[], None]) -> None:
         for follow in False, True:

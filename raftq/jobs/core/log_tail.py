@@ -6,6 +6,8 @@ from contextlib import aclosing, suppress
 from typing import Final, Generic
 
 from raftq.calls.job_logs import JobLog, Record, held_job
+from raftq.client.looking import may_exist
+from raftq.client.options import Start
 from raftq.client.ports import SECOND_US
 from raftq.client.results import QueueSummary
 from raftq.errors import AccessDenied, Conflict, OffsetOutOfRange, ProtocolError, RaftqError
@@ -35,7 +37,7 @@ class LogTail(Generic[Record]):
             self._queue_id = found.id
             self._position = 0
         while True:
-            start = self._position or "earliest"
+            start: Start = self._position or "earliest"
             reader = client.reader(found.name, partition=0, start=start, follow=follow)
             try:
                 async for message in reader:
@@ -84,8 +86,9 @@ class Renewal(Generic[Record]):
             await asyncio.sleep(pause)
 
     async def _find(self) -> QueueSummary | None:
-        is_allowed = await may_read(self._log.client, self._log.name)
-        found = await self._log.find() if is_allowed else None
+        client, name = self._log.client, self._log.name
+        is_usable = await may_exist(client, name) and await may_read(client, name)
+        found = await self._log.find() if is_usable else None
         self.is_log_absent = found is None
         return found
 

@@ -16,6 +16,7 @@ from raftq.calls.format import Call, body_with_digest, level_of, shortest_body, 
 from raftq.calls.job_logs import APPLICATION_LABEL
 from raftq.client.api import QueueClient
 from raftq.client.encryption import MARKED_OVERHEAD_BYTES
+from raftq.client.looking import once_created
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
@@ -290,7 +291,7 @@ async def provide_queue(
     with suppress(QueueNotFound):
         queue = await client.get_queue(name)
         if not awaits_deletion or queue.state not in {"sealing", "deleting"}:
-            return queue
+            return await once_created(client, queue)
     if target := options.get("dead_letter_queue"):
         inherited: dict[str, Any] = {each: options[each] for each in _INHERITED if each in options}
         await provide_queue(client, target, inherited, awaits_deletion=awaits_deletion)

@@ -1,0 +1,39 @@
+"""Looks for a queue that another process may create at any time."""
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Final
+
+from raftq.backoff import Backoff
+from raftq.client.api import QueueClient
+from raftq.client.client import BaseClient
+from raftq.client.compat.older_nodes import lacks_operation
+from raftq.client.results import QueueSummary
+from raftq.errors import RaftqError
+from raftq.wire import operations as ops
+
+_RETRY_SECONDS: Final = Backoff(first=0.01, limit=0.5)
+_CREATION_SECONDS: Final = 5.0
+
+
+async def may_exist(client: BaseClient[Any], name: str) -> bool:
+    """Ask any node, which may be behind. Unlike `get_queue`, this adds nothing to its count of errors."""
+    request = ops.QUEUE_NAMES(prefix=name, after="", limit=1)
+    try:
+        reply = await client._router.call(request, client.timeout)  # noqa: SLF001 - a part of the client.
+    except RaftqError as error:
+        if not lacks_operation(error):
+            raise
+        return True
+    return name in reply["names"]
+
+
+async def once_created(client: QueueClient[Any], queue: QueueSummary) -> QueueSummary:
+    """Wait a little for a queue that is being created, because a send to it would fail."""
+    pauses = _RETRY_SECONDS.pauses()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_CREATION_SECONDS):
+            while queue.state == "creating":
+                await asyncio.sleep(next(pauses))
+                queue = await client.get_queue(queue.name)
+    return queue
