@@ -220,7 +220,7 @@ _MODULES = {
     "client.producing.producer": "Producer",
     "client.producing.receipts": "PendingReceipt Receipt Receipts",
     "client.reading.by_key": "KeyHistory",
-    "client.results": "SubscriptionUpdate Attempt DeadLetter DeletedData KeyBacklog MessageStatus Outlook PartitionDescription QueueDescription QueueSummary Reason Redriven SubscriptionCounts",
+    "client.results": "Attempt DeadLetter DeletedData KeyBacklog MessageStatus Outlook PartitionDescription QueueDescription QueueSummary Reason Redriven SubscriptionCounts SubscriptionUpdate",
     "client.tracing": "enable_tracing process_span",
     "client.transactions.transaction": "Transaction",
     "federation.blocking": "BlockingFederatedConsumer BlockingFederatedProducer FederatedClient",

@@ -49,7 +49,7 @@ def test_no_rule_of_a_queue_group_is_above_the_level_of_the_logs():
             for name in used
             - {"QUEUE_WIDE_SUBSCRIPTIONS", "KEPT_FILES", "CLEANUP", "KEY_INDEX", "READY_CANCELS"}
             - {"REMOVAL", "ERASURE", "FILTERS", "FULL_KEY_SCANS", "SCATTERED_JOINS", "BULK_EXPIRY"}
-            - {"WAKES"}
+            - {"WAKES", "FILTER_CHANGES"}
         )
         == LOG_LEVEL
     )

@@ -129,6 +129,7 @@ def test_a_mirror_copies_unmatched_messages_and_misses_only_wanted_ones(cluster)
     name = cluster.queue(partitions=1)
     copy = f"mirror-{name}"
     add_filters(cluster.client, name)
+    cluster.client.update_subscription(name, "billing", filter={"n": 0})
     asyncio.run(mirror())
     assert list(cluster.client.describe_queue(copy).subscriptions) == ["default"]
     add_filters(cluster.client, copy)
