@@ -23,7 +23,7 @@ def subscribe_request(
     expires_after: Duration | None,
     filter: Filter | None,  # noqa: A002
     now: int,
-) -> ops.Call[ops.Empty]:
+) -> ops.Call[ops.Subscription]:
     """Return a request without the unused fields, which older nodes refuse. Raises: InvalidArgument."""
     check_subscription(subscription)
     if start is None:
