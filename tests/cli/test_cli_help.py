@@ -31,7 +31,7 @@ def test_the_commands_that_scripts_rely_on_are_there():
     expected = """
         dev, node, gateway, send, receive, tail, top, cluster status, cluster replace, cluster recover, log inspect, log verify, simulate, bench run, bench features, bench move, bench backup, bench fair, bench queues, bench compare,
         cluster check, cluster rebalance, cluster drain, cluster remove, cluster transfer, cluster what-if, cluster wait-to-stop, cluster log-leases, cluster end-log-lease, cluster abandon, cluster relocate, cluster configure,
-        job show, job list, job run, job retry, job cancel,
+        job show, job list, job run, job retry, job cancel, job abort, job schedules,
         audit, analyze, export, replay, demo, queue create, queue list, queue describe, queue update, queue delete,
         queue purge, queue why, queue subscribe, queue unsubscribe, queue cancel, queue cursors, queue at, queue history, queue move, queue moves,
         queue pause, queue resume, queue trim, queue delete-key, queue keys, queue status, queue promote, bench standby,
