@@ -4,7 +4,6 @@ The workers' notes name the schedules, and lead to their last ticks behind any n
 The newest messages of a queue add the ticks that no note has yet, and those of workers that write none.
 """
 
-import time
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -61,6 +60,7 @@ class SeenSchedule:
     note: ScheduleNote
     state: str
     noted_at: float = 0.0
+    seen_at: float = 0.0
     last_tick: LastTick | None = None
 
     @property
@@ -74,7 +74,7 @@ class SeenSchedule:
         timing = self._timing()
         if timing is None or self.state == REMOVED:
             return None
-        return timing.tick_after(int(time.time() * SECOND_US)) / SECOND_US
+        return timing.tick_after(int(self.seen_at * SECOND_US)) / SECOND_US
 
     def _timing(self) -> Timing | None:
         zone = self.note.timezone
@@ -104,7 +104,7 @@ def noted_schedules(notes: Sequence[StoredNote], now: float) -> list[SeenSchedul
         state = ACTIVE if is_running(stored) else NO_WORKER
         if any(each.started_at > after and _drops(each, stored, schedule) for each in notes):
             state = REMOVED
-        found.append(SeenSchedule(schedule, state, stored.written_at))
+        found.append(SeenSchedule(schedule, state, noted_at=stored.written_at, seen_at=now))
     return found
 
 
@@ -141,7 +141,8 @@ class ScheduleSearch:
 
     def _add(self, notes: list[StoredNote], queues: Collection[str], log: str) -> None:
         ticks = last_noted_ticks(notes)
-        for schedule in noted_schedules(notes, time.time()):
+        clock = self._client._router.outside.clock  # noqa: SLF001 - the client's own port.
+        for schedule in noted_schedules(notes, clock.wall() / SECOND_US):
             queue, _ = key = schedule.note.queue, schedule.note.name
             if queue in queues and logs_named(SCHEDULES_LOG, [log], queue):
                 self._found[key] = schedule
