@@ -1,5 +1,6 @@
 """WAKE in the state machine."""
 
+from itertools import chain
 from random import Random
 
 import pytest
@@ -98,6 +99,39 @@ def test_a_pause_and_an_expiry_still_apply():
     assert standings(world, DEFAULT)[0][1] == "expired"
 
 
+def test_an_earlier_message_of_the_key_is_found_at_any_depth():
+    world = new_world(ordering="key")
+    world.publish(3, keys=[b"near", b"near", b"far"], delay_us=HOUR)
+    for _ in range(14):
+        world.publish(10_000, size=1, keys=[b"other"] * 10_000)
+    world.publish(2, keys=[b"far", b"alone"], delay_us=HOUR)
+    partition = partition_of(world)
+    subscription = partition.subscriptions[DEFAULT]
+    messages = standings_at(partition, subscription, [1, 140_003, 140_004]).values()
+    steps = list(behind_their_keys(partition, subscription, messages))
+    assert sorted(chain(*steps)) == [1, 140_003]
+    assert len(steps) > 4
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_a_later_subscription_gets_a_woken_message_at_once(order):
+    world = new_world(**order)
+    world.publish(3, keys=[b"a", b"b", b"c"], delay_us=50 * SECOND)
+    wake(world, (1, 2))
+    world.subscribe("late")
+    assert offsets(*Client(world).take(subscription="late").ranges) == [1]
+
+
+def test_a_repeat_does_not_skip_the_delay_of_an_uncounted_nack():
+    world = new_world()
+    client = Client(world)
+    world.publish(delay_us=HOUR)
+    for count in range(3):
+        assert wake(world, (0, 1), count=count).ranges == ((0, 1),)
+        client.nack(client.take(), delay_us=HOUR, count=False)
+        assert wake(world, (0, 1), count=count).ranges == ()
+
+
 class RandomRun:
     """Mixes wakes with other commands, in two subscriptions of which one has a filter."""
 
@@ -193,7 +227,7 @@ class RandomRun:
     def check_key_waits(self, name, states):
         partition = partition_of(self.world)
         ready = [each for each in states.values() if each.state == "ready"]
-        told = behind_their_keys(partition, partition.subscriptions[name], ready)
+        told = sorted(chain(*behind_their_keys(partition, partition.subscriptions[name], ready)))
         assert told == [each for each in self.behind(states) if states[each].state == "ready"]
 
     def drain(self):

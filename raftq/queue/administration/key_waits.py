@@ -1,6 +1,7 @@
 """Tells which messages wait for an earlier one of their key. It changes no state."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from typing import Final
 
 from raftq.queue.administration.queries import DELAYED, READY, Standing
@@ -11,46 +12,53 @@ from raftq.queue.ordering.traits import Column
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 
-_SEARCHED_MAX: Final = 131_072
-"""The most messages that are searched of a backlog that is not yet indexed by key. More would stall the node."""
+_SEARCHED_TOGETHER: Final = 32_768
+"""The messages in one step through a backlog that is not yet indexed by key."""
 
 
 def behind_their_keys(
     partition: Partition, subscription: Subscription, messages: Iterable[Standing]
-) -> list[int]:
-    """The offsets of those of these single messages that their keys hold back, or will once they are due."""
+) -> Iterator[list[int]]:
+    """Yield the offsets of those of these single messages that their keys hold back, or will once they are due.
+
+    Each list is the result of one short step. Commands may be applied between the steps.
+    """
     ready_queue = subscription.ready_queue
     keys = partition.traits.keys
-    waiting = [each for each in messages if each.state in {READY, DELAYED}]
-    if partition.config.ordering != BY_KEY or keys is None or not waiting:
-        return []
+    if partition.config.ordering != BY_KEY or keys is None:
+        return
     assert isinstance(ready_queue, PerKeyQueue | FairQueue), "only these keep order by key"
-    last = max(each.start for each in waiting)
-    unindexed = ready_queue.unindexed
-    start = last if unindexed is None else max(unindexed, last - _SEARCHED_MAX)
-    wanted = {keys.get(each.start) for each in waiting}
-    first_unindexed = _first_offsets(subscription, keys, range(start, last), wanted)
     behind = []
-    for message in waiting:
+    first_by_key: dict[int, int] = {}
+    for message in sorted(messages, key=attrgetter("start")):
+        if message.state not in {READY, DELAYED}:
+            continue
         offset = message.start
         key = keys.get(offset)
         first = ready_queue.first_of_key(key)
-        if first is None:
-            first = first_unindexed.get(key, offset)
+        has_earlier = key in first_by_key or (first is not None and first < offset)
         is_outstanding = message.state == DELAYED and message.delivery_count > 0
-        if first < offset or (ready_queue.has_outstanding(key) and not is_outstanding):
+        if has_earlier or (ready_queue.has_outstanding(key) and not is_outstanding):
             behind.append(offset)
-    return behind
+        else:
+            first_by_key[key] = offset
+    unindexed = ready_queue.unindexed
+    yield behind
+    if unindexed is not None:
+        yield from _search_backlog(subscription, keys, unindexed, first_by_key)
 
 
-def _first_offsets(
-    subscription: Subscription, keys: Column, offsets: range, wanted: set[int]
-) -> dict[int, int]:
-    """The first unfinished offset of each wanted key."""
-    firsts: dict[int, int] = {}
-    values = keys.values(offsets.start, offsets.stop) if offsets else []
-    for offset, key in zip(offsets, values, strict=True):
-        is_new = key in wanted and key not in firsts
-        if is_new and not subscription.finished.overlaps(offset, offset + 1):
-            firsts[key] = offset
-    return firsts
+def _search_backlog(
+    subscription: Subscription, keys: Column, start: int, offset_by_key: dict[int, int]
+) -> Iterator[list[int]]:
+    """Yield those of the offsets whose keys have an earlier unfinished message from `start` on."""
+    wanted = dict(offset_by_key)
+    while start < (end := max(wanted.values(), default=0)):
+        stop = min(start + _SEARCHED_TOGETHER, end)
+        behind = []
+        for offset, key in enumerate(keys.values(start, stop), start):
+            is_earlier = key in wanted and offset < wanted[key]
+            if is_earlier and not subscription.finished.overlaps(offset, offset + 1):
+                behind.append(wanted.pop(key))
+        yield behind
+        start = subscription.finished.first_missing(stop)

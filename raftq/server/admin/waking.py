@@ -1,5 +1,6 @@
 """The `wake` operation, which ends the delay of chosen messages, or tells what that would do."""
 
+import asyncio
 from typing import Final
 
 from raftq import levels
@@ -38,23 +39,28 @@ async def _wake(call: ServerCall, fields: ops.WakeMessages) -> ops.WakeResult:
     if any(number != fields["partition"] for number, _ in fields["offsets"]):
         raise InvalidArgument(f"all messages must be in partition {fields['partition']}")
     await call.read_with_early_acks()
-    before = _describe(call, fields)
-    wanted_count = fields.get("delivery_count")
+    offsets = [offset for _, offset in fields["offsets"]]
+    if (wanted_count := fields.get("delivery_count")) is not None:
+        await _end_delays(call, fields["subscription"], offsets, wanted_count)
+    return await _describe(call, fields["subscription"], offsets)
+
+
+async def _end_delays(call: ServerCall, name: str, offsets: list[int], wanted_count: int) -> None:
+    """Wake those of the messages that are delayed after this many deliveries to the subscription."""
+    partition, subscription = _open(call, name)
     chosen = [
         (offset, offset + 1)
-        for offset, state, delivery_count, _ in before["messages"]
-        if state == DELAYED and delivery_count == wanted_count
+        for offset, each in standings_at(partition, subscription, offsets).items()
+        if each.delivery_count == wanted_count and _state(call.group, partition, each) == DELAYED
     ]
-    if wanted_count is None or not chosen:
-        return before  # A request that changes nothing must not raise the group's level.
-    await activate(call, levels.WAKES)
-    partition, subscription = _open(call, fields["subscription"])
+    if not chosen:
+        return  # A request that changes nothing must not raise the group's level.
     together = _WOKEN_TOGETHER // len(partition.subscriptions)
+    await activate(call, levels.WAKES)
     for start in range(0, len(chosen), together):
         ranges = tuple(union(chosen[start : start + together]))
-        command = Wake(partition.queue, partition.number, subscription.name, wanted_count, ranges)
+        command = Wake(partition.queue, partition.number, name, wanted_count, ranges)
         await call.propose(encode_wake(command))
-    return _describe(call, fields)
 
 
 def _open(call: ServerCall, subscription: str) -> tuple[Partition, Subscription]:
@@ -65,13 +71,17 @@ def _open(call: ServerCall, subscription: str) -> tuple[Partition, Subscription]
     return partition, partition.subscriptions[subscription]
 
 
-def _describe(call: ServerCall, fields: ops.WakeMessages) -> ops.WakeResult:
-    partition, subscription = _open(call, fields["subscription"])
-    standings = standings_at(partition, subscription, [offset for _, offset in fields["offsets"]])
-    behind = set(behind_their_keys(partition, subscription, standings.values()))
+async def _describe(call: ServerCall, name: str, offsets: list[int]) -> ops.WakeResult:
+    partition, subscription = _open(call, name)
+    standings = standings_at(partition, subscription, offsets)
+    states = {offset: _state(call.group, partition, each) for offset, each in standings.items()}
+    behind: set[int] = set()
+    for found in behind_their_keys(partition, subscription, standings.values()):
+        behind.update(found)
+        await asyncio.sleep(0)  # A deep backlog would otherwise stall the node.
     return {
         "messages": [
-            (offset, _state(call.group, partition, each), each.delivery_count, offset in behind)
+            (offset, states[offset], each.delivery_count, offset in behind)
             for offset, each in standings.items()
         ],
         "paused": partition.config.paused,
