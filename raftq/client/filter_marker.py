@@ -7,7 +7,8 @@ from raftq.client.browse import FINISHED, Peeked
 from raftq.client.client import AsyncClient
 from raftq.endings import FILTERED
 from raftq.errors import RaftqError
-from raftq.filters import Filter, Matcher, encode_filter
+from raftq.filter_periods import FilterHistory
+from raftq.filters import Filter, encode_filter
 
 _REQUEST_SECONDS: Final = 2.0
 
@@ -22,23 +23,22 @@ class FilterMarker:
         self._queue = queue
         self._subscription = subscription
         self._text = encode_filter(wanted)
-        self._matcher = Matcher([self._text])
-        self._first_offsets: dict[int, int | None] = {}
+        self._histories: dict[int, FilterHistory | None] = {}
 
     async def marked(self, peeked: Peeked) -> Peeked:
-        """A message from before a change of the filter stays finished, because it may have been handled."""
+        """Mark the message if the filter of its time is known to have left it out."""
         message = peeked.message
-        if peeked.state != FINISHED or self._matcher.match(message.headers):
+        if peeked.state != FINISHED or not self._text:
             return peeked
-        if message.partition not in self._first_offsets:
-            self._first_offsets[message.partition] = await self._first_offset(message.partition)
-        first = self._first_offsets[message.partition]
-        if first is None or message.offset < first:
-            return peeked
-        return peeked._replace(state=FILTERED)
+        if message.partition not in self._histories:
+            self._histories[message.partition] = await self._history(message.partition)
+        history = self._histories[message.partition]
+        if history is not None and history.has_filtered(message.offset, message.headers):
+            return peeked._replace(state=FILTERED)
+        return peeked
 
-    async def _first_offset(self, partition: int) -> int | None:
-        """Return the offset from which the filter applies, or None if that is unknown."""
+    async def _history(self, partition: int) -> FilterHistory | None:
+        """Return None if the partition's leader does not answer."""
         seconds = self._router.allow(_REQUEST_SECONDS)
         try:
             found = await changed_filter(
@@ -49,5 +49,5 @@ class FilterMarker:
                 raise
             return None
         if found is None:
-            return 0
-        return found["since"] if found["filter"] == self._text else None
+            return FilterHistory(self._text)
+        return FilterHistory(found["filter"], found["since"], found["periods"])

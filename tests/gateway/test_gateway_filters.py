@@ -247,6 +247,7 @@ def test_the_command_changes_a_filter_and_pages_keep_what_was_handled(site, name
     )
     assert "for billing" in page
     assert "no longer wanted" not in page
+    assert "for nobody" not in page
     assert "filtered" in command(site, "queue", "history", name, "--offset", "2")
     assert "filtered" not in command(site, "queue", "history", name, "--offset", "1")
 

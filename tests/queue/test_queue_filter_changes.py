@@ -2,9 +2,10 @@
 
 import pytest
 from queue_filtered import by_type, filter_command, partition_of, send, subscribe, topic
-from queue_world import QUEUE
+from queue_world import QUEUE, copy_of
 
 from raftq.errors import Busy, InvalidArgument, UnsupportedVersion
+from raftq.filter_periods import MAX_PERIOD_BYTES, FilterPeriod, with_period
 from raftq.filter_revisions import MAX_FORMER_FILTERS, filter_hash, has_had, newest, with_filter
 from raftq.queue import commands
 from raftq.queue.administration import filter_rules
@@ -63,6 +64,27 @@ def test_the_replaced_filter_does_not_count_against_the_limits(world, monkeypatc
     assert (
         world.apply(filter_command(world, "a", {"type": "bb"}, checks_limits=False)) == FilterSet()
     )
+
+
+def test_a_former_text_outlasts_a_restart_and_ends_with_its_messages(world):
+    send(world, "ab")
+    for wanted in "bc":
+        world.apply(filter_command(world, "a", {"type": wanted}))
+    world.machine = copy_of(world.machine)
+    subscription = partition_of(world).subscriptions["a"]
+    subscription.note_truncated(0, 1)
+    assert subscription.filter_periods == (FilterPeriod(0, 2, '{"type":["a"]}'),)
+    subscription.note_truncated(1, 2)
+    assert subscription.filter_periods == ()
+
+
+def test_the_former_texts_are_bounded_in_size():
+    periods = ()
+    for start in range(3):
+        periods = with_period(
+            periods, FilterPeriod(start, start + 1, "x" * (MAX_PERIOD_BYTES // 2))
+        )
+    assert [each.start for each in periods] == [1, 2]
 
 
 def test_rivals_with_one_revision_give_way_to_a_higher_one_that_knows_both():

@@ -1,12 +1,15 @@
 """`update_subscription` changes a filter in every partition, and disturbs nothing else."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 from support.recovery_world import Disaster
 from support.server_moves import finished, held_at_fence, start_move
 from support.server_world import World
 
+from raftq import filter_periods
+from raftq.client import client as client_module
 from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError, UnsupportedVersion
 from raftq.filters import encode_filter
 from raftq.queue.administration import filter_rules
@@ -279,24 +282,48 @@ def test_a_lost_group_prevents_a_change_and_restarts_with_the_newest_filter():
 
 
 @pytest.mark.parametrize("kept_ranges", [4, 4_096])
-def test_the_new_filter_is_not_applied_to_earlier_messages(world, monkeypatch, kept_ranges):
+@pytest.mark.parametrize("kept_periods", [1, 100])
+def test_the_new_filter_is_not_applied_to_earlier_messages(
+    world, monkeypatch, kept_ranges, kept_periods
+):
+    is_forgotten = (kept_ranges, kept_periods) == (4, 1)
+
     async def scenario(client):
         await create_topic(client)
         acked, filtered, *_ = await send(client, "ab" * 20)
         await change(client, "b")
         later, *_ = await send(client, "ab" * 20)
+        await change(client, "bc")
         for _ in range(3):
             await drain(client)
             await send(client, "ab" * 20)
         found = await client.message_status("q", [acked, filtered, later], subscription="billing")
-        earlier = ["unknown", "unknown"] if kept_ranges == 4 else ["acked", "filtered"]
+        earlier = ["unknown", "unknown"] if is_forgotten else ["acked", "filtered"]
         assert [each.reason or each.state for each in found] == [*earlier, "filtered"]
         assert await client.cancel("q", [acked], ready=True) == 0
-        assert await client.cancel("q", [filtered], ready=True) == (kept_ranges != 4)
+        assert await client.cancel("q", [filtered], ready=True) == (not is_forgotten)
         assert await client.cancel("q", [later], ready=True) == 1
 
     monkeypatch.setattr(filtering, "KEPT_RANGES", kept_ranges)
+    monkeypatch.setattr(filter_periods, "MAX_PERIODS", kept_periods)
     world.carry_out(scenario)
+
+
+def test_a_consumer_asks_once_about_the_backlog_of_a_former_filter(world, monkeypatch):
+    ask = AsyncMock(wraps=client_module.changed_filter)
+
+    async def scenario(client):
+        await create_topic(client)
+        await send(client, "a" * 10)
+        await change(client, "b")
+        async with client.consumer(
+            "q", subscription="billing", filter=wanting("b"), prefetch=1
+        ) as consumer:
+            assert await take(consumer, 10) == "a" * 10
+
+    monkeypatch.setattr(client_module, "changed_filter", ask)
+    world.carry_out(scenario)
+    assert ask.call_count == 1
 
 
 def test_a_change_waits_for_a_partition_that_is_moving(world):

@@ -20,7 +20,7 @@ ChangedFilter = Callable[[int, float], Awaitable[ops.PartitionFilter | None]]
 
 
 class ExpectedFilter:
-    """The filter that a consumer has declared, given as canonical text, and its latest known successor."""
+    """The filter that a consumer has declared, given as canonical text, and the others that it has learnt of."""
 
     def __init__(self, text: str, changed_filter: ChangedFilter) -> None:
         self._declared = text
@@ -42,8 +42,11 @@ class ExpectedFilter:
         for partition in dict.fromkeys((unexpected.partition, 0)):
             found = await self._changed_filter(partition, seconds)
             if found is not None and self._is_related(found):
-                if found["filter"] not in self._texts:
-                    self._expect([self._declared, found["filter"]])
+                # With the former texts, a backlog costs one request, and not one for each delivery.
+                former = [text for _, _, text in found["periods"]]
+                texts = [self._declared, found["filter"], *former]
+                if not set(texts) <= set(self._texts):
+                    self._expect(texts)
                 return
         target = unexpected.source.target
         raise InvalidArgument(

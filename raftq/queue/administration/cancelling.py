@@ -70,23 +70,11 @@ def waiting_everywhere(partition: Partition, command: Cancel) -> list[tuple[int,
     chosen = union(command.ranges)
     too_late = RangeSet()
     for subscription in partition.subscriptions.values():
-        wanted = _possibly_wanted(subscription, command, chosen)
+        # Since the leader matched, a name may have passed to a subscription without a filter.
+        wanted = union(command.ranges_for(subscription.name)) if subscription.filter else chosen
         for start, stop in (*_in_flight(subscription, chosen), *_finished(subscription, wanted)):
             too_late.include(start, stop)
     return [part for start, stop in chosen for part in too_late.missing(start, stop)]
-
-
-def _possibly_wanted(subscription: Subscription, command: Cancel, chosen: RangeSet) -> RangeSet:
-    """The chosen offsets, without those that the leader's matching shows to be filtered.
-
-    That says nothing about a message from before a change of the filter, which may have been acknowledged.
-    """
-    if not subscription.filter:
-        return chosen  # Since the leader matched, the name may have passed to this subscription.
-    wanted = union(command.ranges_for(subscription.name))
-    for start, stop in chosen.covered(0, subscription.filter_since):
-        wanted.include(start, stop)
-    return wanted
 
 
 def _in_flight(subscription: Subscription, chosen: RangeSet) -> Iterator[tuple[int, int]]:

@@ -26,8 +26,7 @@ def set_filter(state: State, _: Meta, command: SetFilter) -> Result[FilterSet]:
         if refusal is not None:
             return Applied(refusal)
     state.touch(partition)
-    subscription.set_filter(spec)
-    subscription.filter_since = partition.next_offset
+    subscription.set_filter(spec, since=partition.next_offset)
     partition.filters.follow(partition.subscriptions.values())
     return Applied(FilterSet())
 

@@ -10,6 +10,7 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from raftq.errors import UnsupportedVersion
+from raftq.filter_periods import periods_of_rows
 from raftq.machine import NO_LEAD, Lead, Passing
 from raftq.queue.state.sessions import Guest, Requeueing
 from raftq.queue.state.sweeps import SweepProgress
@@ -147,6 +148,10 @@ SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
     "filter": attribute("filter", default=""),
     "filter_revision": attribute("filter_revision"),
     "filter_since": attribute("filter_since"),
+    "filter_periods": SnapshotField(
+        lambda owner: list(map(list, owner.filter_periods)),
+        lambda owner, rows: setattr(owner, "filter_periods", periods_of_rows(rows)),
+    ),
     "former_filters": SnapshotField(
         lambda owner: list(owner.former_filters),
         lambda owner, hashes: setattr(owner, "former_filters", tuple(hashes)),

@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Final
 
 from raftq.endings import FILTERED
+from raftq.filter_periods import FilterHistory, FilterPeriod, with_period
 from raftq.ids import QueueId
 from raftq.queue.delivery_limits import DeliveryLimits
 from raftq.queue.effects import Available
@@ -52,6 +53,7 @@ class Subscription:
         "discarded_ranges",
         "expires_us",
         "filter",
+        "filter_periods",
         "filter_revision",
         "filter_since",
         "filtered_from",
@@ -88,6 +90,8 @@ class Subscription:
         self.former_filters: tuple[int, ...] = ()
         self.filter_since = 0
         """The messages below this offset were matched against a former filter."""
+        self.filter_periods: tuple[FilterPeriod, ...] = ()
+        """Those former filters, oldest first, until their messages are truncated."""
         self.filtered_from = 0
         """Below this offset, filtered messages can no longer be told from settled ones."""
         self.used = 0
@@ -143,13 +147,20 @@ class Subscription:
         """A new one with these settings."""
         subscription = cls(queue, spec.name, start, shares=shares)
         subscription.expires_us = spec.expires_us
-        subscription.set_filter(spec)
+        subscription.set_filter(spec, since=0)
         return subscription
 
-    def set_filter(self, spec: SubscriptionSpec) -> None:
+    def set_filter(self, spec: SubscriptionSpec, *, since: int) -> None:
+        """Apply the filter of `spec` from the offset `since` on."""
+        ended = FilterPeriod(max(self.start, self.filter_since), since, self.filter)
+        self.filter_periods = with_period(self.filter_periods, ended)
+        self.filter_since = since
         self.filter = spec.filter
         self.filter_revision = spec.revision
         self.former_filters = spec.former_filters
+
+    def filter_history(self) -> FilterHistory:
+        return FilterHistory(self.filter, self.filter_since, self.filter_periods)
 
     @property
     def is_busy(self) -> bool:
@@ -306,6 +317,7 @@ class Subscription:
             self._count_truncated(name, count)
         for gone in (self.folded, *self.discarded_ranges.values()):
             gone.forget_below(stop)
+        self.filter_periods = tuple(each for each in self.filter_periods if each.stop > stop)
         self._drop_empty_ranges()
 
     def fold(self, start: int, stop: int) -> int:

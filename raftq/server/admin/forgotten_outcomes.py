@@ -1,8 +1,8 @@
 """Tells filtered messages from acknowledged ones once a subscription has forgotten its old filtered ranges.
 
 Every other outcome keeps its own record. So a finished message without one was acknowledged if its stored
-headers match the filter, and was filtered otherwise. Its status stays unknown if they cannot be read, or if
-the filter has changed since.
+headers match the filter of its time, and was filtered otherwise. Its status stays unknown if they cannot be
+read, or if that filter is forgotten.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from contextlib import suppress
 from raftq.batch import Batch
 from raftq.endings import FILTERED
 from raftq.errors import RaftqError
-from raftq.filters import Matcher
+from raftq.filter_periods import FilterHistory
 from raftq.ids import Offset
 from raftq.queue.administration.queries import DISCARDED
 from raftq.queue.administration.statuses import ACKED, UNKNOWN, Status, statuses
@@ -28,16 +28,18 @@ async def full_statuses(
     if not subscription.filtered_from:
         return found
     by_offset = dict(zip(offsets, found, strict=True))
+    history = subscription.filter_history()
     forgotten = [
         offset
         for offset in sorted(by_offset)
-        if by_offset[offset] == UNKNOWN and _is_forgotten(partition, subscription, offset)
+        if by_offset[offset] == UNKNOWN
+        and _is_forgotten(partition, subscription, offset)
+        and history.text_at(offset) is not None
     ]
-    matcher = Matcher([subscription.filter])
     for offset in forgotten:
         if by_offset[offset] == UNKNOWN:
             with suppress(RaftqError, OSError):
-                by_offset |= _outcomes_in_batch(log, partition, matcher, offset, forgotten)
+                by_offset |= _outcomes_in_batch(log, partition, history, offset, forgotten)
             await asyncio.sleep(0)  # Hundreds of large batches would otherwise stall the node.
     return [by_offset[offset] for offset in offsets]
 
@@ -45,7 +47,7 @@ async def full_statuses(
 def _is_forgotten(partition: Partition, subscription: Subscription, offset: int) -> bool:
     """Return False where other outcomes have become totals too, so that a match would prove no ack."""
     return (
-        max(subscription.start, subscription.filter_since) <= offset < subscription.filtered_from
+        subscription.start <= offset < subscription.filtered_from
         and partition.line.skip_truncated(offset) == offset
         and not any(subscription.folded.covered(offset, offset + 1))
         and not any(partition.line.removed.covered(offset, offset + 1))
@@ -54,7 +56,7 @@ def _is_forgotten(partition: Partition, subscription: Subscription, offset: int)
 
 
 def _outcomes_in_batch(
-    log: GroupLog, partition: Partition, matcher: Matcher, member: int, offsets: list[int]
+    log: GroupLog, partition: Partition, history: FilterHistory, member: int, offsets: list[int]
 ) -> dict[int, Status]:
     """Read the batch that has the offset `member`, and match those of the `offsets` that it has."""
     outcomes = {}
@@ -65,5 +67,6 @@ def _outcomes_in_batch(
             position = offset - stored.base_offset
             if 0 <= position < stored.count:
                 [headers] = batch.headers(position, position + 1)
-                outcomes[offset] = ACKED if matcher.match(headers) else Status(DISCARDED, FILTERED)
+                is_filtered = history.has_filtered(offset, headers)
+                outcomes[offset] = Status(DISCARDED, FILTERED) if is_filtered else ACKED
     return outcomes

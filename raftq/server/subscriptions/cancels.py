@@ -3,8 +3,8 @@
 A message that one subscription has acknowledged cannot be cancelled, but one that it has filtered can. The state
 machine forgets that difference for old messages, and cannot read their headers. So the leader reads them.
 
-The result cannot go stale before it is applied: a new filter starts after these messages, and the state machine
-ignores the matches for messages that are older than a filter.
+The result cannot go stale before it is applied: each message is matched against the filter of its time, and a
+new filter starts after these messages.
 """
 
 import asyncio
@@ -12,8 +12,9 @@ from collections.abc import Iterator
 from itertools import chain, starmap
 from typing import Final
 
-from raftq.batch import Batch
-from raftq.errors import RETRY_SOON_SECONDS, Busy
+from raftq.batch import Batch, decode_headers
+from raftq.errors import RETRY_SOON_SECONDS, Busy, ProtocolError
+from raftq.filter_periods import FilterHistory
 from raftq.host import Group
 from raftq.ids import Offset
 from raftq.limits import MAX_ACK_RANGES
@@ -41,9 +42,15 @@ async def with_matches(group: Group, header: bytes) -> bytes:
     everyone = (1 << len(names)) - 1
     offsets = sorted(set(chain.from_iterable(starmap(range, command.ranges))))
     masks = dict.fromkeys(offsets, everyone)
+    histories = {
+        position: subscription.filter_history()
+        for position, subscription in enumerate(partition.subscriptions.values())
+        if subscription.filter_since
+    }
     stored = _stored_headers(group, partition, offsets)
     for count, (offset, encoded) in enumerate(stored, 1):
-        [masks[offset]] = matcher.match_all([encoded]).masks
+        [mask] = matcher.match_all([encoded]).masks
+        masks[offset] = _as_published(mask, histories, offset, encoded) if histories else mask
         if count % _MESSAGES_PER_TURN == 0:
             await asyncio.sleep(0)
             if group.stopped or not group.leading:
@@ -54,6 +61,20 @@ async def with_matches(group: Group, header: bytes) -> bytes:
     return encode_cancel_filtered(
         command.by, queue=command.queue, partition=command.partition, names=names, masks=masks
     )
+
+
+def _as_published(
+    mask: int, histories: dict[int, FilterHistory], offset: int, encoded: bytes
+) -> int:
+    """Correct the bits of changed filters. Where the former one is forgotten, it may have wanted the message."""
+    try:
+        headers = decode_headers(encoded)
+    except ProtocolError:  # The state machine takes such headers for none.
+        headers = {}
+    for position, history in histories.items():
+        bit = 1 << position
+        mask = mask & ~bit if history.has_filtered(offset, headers) else mask | bit
+    return mask
 
 
 def _stored_headers(

@@ -161,9 +161,10 @@ async def _subscription_filter(call: ServerCall, fields: ops.GetFilter) -> ops.P
     partition = open_partition(call.machine, *call.partition)
     subscription = partition.subscriptions.get(fields["subscription"])
     if subscription is None:
-        return {"filter": "", "former": [], "since": 0}
+        return {"filter": "", "former": [], "since": 0, "periods": []}
     return {
         "filter": subscription.filter,
         "former": list(subscription.former_filters),
         "since": subscription.filter_since,
+        "periods": list(subscription.filter_periods),
     }

@@ -91,8 +91,6 @@ class Subscription:
         """The virtual time of its creation; 0 if it is as old as its partition."""
         self.filter: ValuesByHeader = {}
         self.filter_revision = 0
-        self.filter_since = 0
-        """The next offset at the last change of its filter."""
         self.unwanted: set[int] = set()
         """The offsets that its filter does not match. Deduplication comes first, so none is a duplicate."""
         self.foreign: set[int] = set()
@@ -247,8 +245,6 @@ class PartitionModel:
             if message is not None and (message.is_unacked or message.ended):
                 return False
             if offset in subscription.unwanted:
-                if offset < subscription.filter_since:
-                    return False  # It may have forgotten that a former filter did not want it.
                 continue
             if subscription.expires or self.may_end_unsettled(subscription, offset):
                 return False
@@ -316,7 +312,6 @@ class PartitionModel:
         if revision > subscription.filter_revision:
             subscription.filter = json.loads(text)
             subscription.filter_revision = revision
-            subscription.filter_since = self.next_offset
 
     @property
     def has_filters(self) -> bool:

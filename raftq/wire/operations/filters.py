@@ -38,6 +38,7 @@ class PartitionFilter(TypedDict):
     filter: str
     former: list[int]
     since: int
+    periods: list[Annotated[tuple[int, int, str], "start, stop, filter"]]
 
 
 SUBSCRIPTION_FILTER = Operation(
@@ -45,4 +46,5 @@ SUBSCRIPTION_FILTER = Operation(
     needs=levels.FILTER_CHANGES, linearizable=True,
 )  # fmt: skip
 """The filter that applies from the offset `since` on, and the XXH32 of the canonical texts of up to 100 `former` ones.
+`periods` has the filters that applied to earlier stored messages, as far as they are remembered.
 The filter is empty if the subscription has none, or does not exist."""
