@@ -8,9 +8,9 @@ from typing import Final
 from raftq.calls.finding import Story
 from raftq.calls.scan import JobScan, Leg
 from raftq.calls.seen import WAITING, SeenJob
-from raftq.client.administration.waking import WakeOutcome, Waker
 from raftq.client.client import AsyncClient
 from raftq.client.held import HeldMessages
+from raftq.client.waking import WakeOutcome, Waker
 from raftq.errors import AccessDenied
 
 _JOB_STATES: Final = {

@@ -15,7 +15,6 @@ from raftq.calls.job_logs import Application, JobRef, call_digest
 from raftq.calls.progress import Progress, progress_log
 from raftq.calls.seen import Place
 from raftq.client.administration.message_status import UNKNOWN
-from raftq.client.administration.waking import PARKED_REASON, Waker
 from raftq.client.client import BaseClient
 from raftq.client.held import Held, HeldMessages
 from raftq.client.producing.receipts import Receipt
@@ -24,6 +23,7 @@ from raftq.client.stored import StoredMessage, read_stored
 from raftq.client.transport.own_loop import refuse_deadlock
 from raftq.client.transport.url import parse_url
 from raftq.client.waiting import MessageWaits
+from raftq.client.waking import PARKED_REASON, Waker
 from raftq.endings import CANCELLED, FORWARDED
 from raftq.errors import (
     AccessDenied,

@@ -23,8 +23,8 @@ from support.standby_world import Site, sync
 from raftq import AsyncClient, batch
 from raftq.backup.create import create
 from raftq.backup.restore import restore
-from raftq.client.administration.waking import Waker
 from raftq.client.held import HeldMessages
+from raftq.client.waking import Waker
 from raftq.errors import TransactionAborted
 from raftq.limits import FEATURE_LEVEL
 from raftq.metadata import commands, encode

@@ -20,9 +20,9 @@ from raftq.cli.messages.job_options import (
     TaskOption,
     suggest_task,
 )
-from raftq.client.administration.waking import PARKED_REASON
 from raftq.client.client import AsyncClient
 from raftq.client.level_notice import level_notice
+from raftq.client.waking import PARKED_REASON
 from raftq.errors import RaftqError
 from raftq.plurals import counted
 

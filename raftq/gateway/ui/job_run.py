@@ -2,8 +2,8 @@
 
 from raftq import levels
 from raftq.calls.run_now import RunNow
-from raftq.client.administration.waking import PARKED_REASON
 from raftq.client.level_notice import level_notice
+from raftq.client.waking import PARKED_REASON
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_lookup import find_story, selection_of

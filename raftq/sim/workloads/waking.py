@@ -7,8 +7,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftq.client.administration.waking import Waker
 from raftq.client.client import AsyncClient
+from raftq.client.waking import Waker
 from raftq.errors import InvalidArgument, QueueFull, UnsupportedVersion
 from raftq.limits import SECOND
 from raftq.metadata import Queue
