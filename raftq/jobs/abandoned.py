@@ -1,9 +1,9 @@
 """Finds an application's queues that still hold jobs, although no task names them any more."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftq.calls.reading import call_in
 from raftq.client.client import BaseClient
@@ -23,67 +23,101 @@ _SEARCH_SECONDS: Final = 5.0
 _QUEUES_AT_ONCE: Final = 8
 
 
+class Application(NamedTuple):
+    """What tells an application's abandoned queues from the queues of others."""
+
+    prefix: str
+    in_use: Collection[str]
+    """The names in the cluster of the queues that it still names."""
+    owns_task: Callable[[str], bool]
+    """Whether a task with this name is its own, or seems to have been."""
+    labels_queues: bool
+
+
+def package_of(task_name: str) -> str:
+    """Return the top-level package, or "" for a name without a dot."""
+    package, dot, _ = task_name.partition(".")
+    return package if dot else ""
+
+
+def jobs_application(settings: Settings, tasks: Registry, consumed: Iterable[str]) -> Application:
+    """Describe a `Jobs`. Services can share a prefix, so it owns only the tasks of its packages."""
+    packages = {package_of(task.name) for task in tasks}
+    modules = filter(None, (getattr(task.function, "__module__", None) for task in tasks))
+    packages.update(module.partition(".")[0] for module in modules)
+    packages.discard("")
+    names = tasks.named_queues().union(consumed, [RESULTS_LOG])
+    return Application(
+        prefix=settings.queue_prefix,
+        in_use={settings.queue_prefix + name for name in names},
+        owns_task=lambda name: tasks.get(name) is not None or package_of(name) in packages,
+        labels_queues=True,
+    )
+
+
 async def warn_of_abandoned_queues(
     client: BaseClient[Any], settings: Settings, tasks: Registry, consumed: Iterable[str]
 ) -> None:
     """It passes over queues that the user may not read, and raises no `RaftqError`."""
+    application = jobs_application(settings, tasks, consumed)
 
     async def warn(queue: QueueSummary) -> None:
         with suppress(RaftqError):
-            if found := await _if_abandoned(client, tasks, queue):
+            if found := await _if_abandoned(client, application, queue):
                 warn_of([abandoned_queue(found, settings)])
 
     with suppress(RaftqError, TimeoutError):
         async with asyncio.timeout(_SEARCH_SECONDS):
-            unused = await _unused(client, settings, tasks, consumed)
+            unused = _candidates(await client.list_queues(), application)
             await at_most(_QUEUES_AT_ONCE, map(warn, unused))
 
 
 async def find_abandoned_queues(
-    client: BaseClient[Any], settings: Settings, tasks: Registry, consumed: Iterable[str]
+    client: BaseClient[Any], application: Application
 ) -> list[QueueDescription]:
     """Return those that the user may see, without a limit of time. Raises: RaftqError."""
-    unused = await _unused(client, settings, tasks, consumed)
-    found = [await _if_abandoned(client, tasks, queue) for queue in unused]
+    unused = _candidates(await client.list_queues(), application)
+    found = [await _if_abandoned(client, application, queue) for queue in unused]
     return [queue for queue in found if queue is not None]
 
 
-async def _unused(
-    client: BaseClient[Any], settings: Settings, tasks: Registry, consumed: Iterable[str]
-) -> list[QueueSummary]:
-    in_use = tasks.named_queues().union(consumed, [RESULTS_LOG])
-    queues = _candidates(await client.list_queues(), settings.queue_prefix)
-    return [each for each in queues if settings.queue_name(each.name) not in in_use]
-
-
-def _candidates(queues: list[QueueSummary], prefix: str) -> list[QueueSummary]:
-    """The queues with the application's label, and then those without one that may be its own."""
-    dead_letter_queues = {queue.config.get("dead_letter_queue") for queue in queues}
+def _candidates(queues: list[QueueSummary], application: Application) -> list[QueueSummary]:
+    """The unused queues with the application's label, and then those without one that may be its own."""
+    prefix = application.prefix
+    excluded = {*application.in_use, *(queue.config.get("dead_letter_queue") for queue in queues)}
     possible = [
-        queue
-        for queue in queues
-        if queue.name.startswith(prefix) and queue.name not in dead_letter_queues
+        queue for queue in queues if queue.name.startswith(prefix) and queue.name not in excluded
     ]
     labeled = [queue for queue in possible if application_of(queue) == prefix]
-    unlabeled = [queue for queue in possible if application_of(queue) is None]
+    # The same code may also run under a longer prefix, which a queue like "staging.default" reveals.
+    defaults = (queue.name for queue in possible if queue.name.endswith("default"))
+    longer_prefixes = tuple({name.removesuffix("default") for name in defaults} - {prefix})
+    unlabeled = [
+        queue
+        for queue in possible
+        if application_of(queue) is None and not queue.name.startswith(longer_prefixes)
+    ]
     # Every release gives a queue of tasks a `dedup_window`, which rules out most other queues.
-    return labeled + [queue for queue in unlabeled if queue.config.get("dedup_window_us")]
+    for_tasks = [queue for queue in unlabeled if queue.config.get("dedup_window_us")]
+    return labeled + for_tasks if application.labels_queues else for_tasks
 
 
 async def _if_abandoned(
-    client: BaseClient[Any], tasks: Registry, queue: QueueSummary
+    client: BaseClient[Any], application: Application, queue: QueueSummary
 ) -> QueueDescription | None:
     with suppress(AccessDenied, QueueNotFound):
         described = await client.describe_queue(queue.name)
         if not described.depth:
             return None
-        if application_of(queue) is not None or await _has_own_call(client, tasks, described):
+        if application_of(queue) is not None or await _has_own_call(client, application, described):
             return described
     return None
 
 
-async def _has_own_call(client: BaseClient[Any], tasks: Registry, queue: QueueDescription) -> bool:
-    """Whether the newest message of some partition calls a task that is declared here."""
+async def _has_own_call(
+    client: BaseClient[Any], application: Application, queue: QueueDescription
+) -> bool:
+    """Whether the newest message of some partition calls one of the application's tasks."""
     for each in queue.partitions:
         if not each.next_offset:
             continue
@@ -91,6 +125,6 @@ async def _has_own_call(client: BaseClient[Any], tasks: Registry, queue: QueueDe
             client, queue.name, partition=each.partition, offset=each.next_offset - 1
         )
         call = None if newest is None else call_in(newest.message.body)
-        if call is not None and tasks.get(call.task) is not None:
+        if call is not None and application.owns_task(call.task):
             return True
     return False

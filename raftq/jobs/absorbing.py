@@ -110,7 +110,7 @@ def may_be_overtaking(tasks: Registry, outgoing: Outgoing, queue: QueueRules) ->
 @lru_cache(256)
 def advise_own_queue(_tasks: Registry, name: str, other_name: str) -> None:
     """Warn once for each application."""
-    log.warning("%s", own_queue_advice(name, other_name))
+    log.warning(own_queue_advice(name, other_name))
 
 
 def own_queue_advice(name: str, other_name: str) -> str:

@@ -9,7 +9,7 @@ from raftq.calls.format import Call
 from raftq.client.client import BaseClient
 from raftq.client.results import QueueDescription, QueueSummary
 from raftq.errors import InvalidCall
-from raftq.jobs.abandoned import find_abandoned_queues
+from raftq.jobs.abandoned import Application, find_abandoned_queues, jobs_application, package_of
 from raftq.jobs.absorbing import own_queue_advice
 from raftq.jobs.checking.deployment import Deployment, Misfit, Need
 from raftq.jobs.checking.signatures import changed_arguments, signature_misfit
@@ -30,7 +30,10 @@ _REMOTE: Final = Misfit(
     "unchecked", "remote_task", "the task is remote, so only its own service can check it"
 )
 _FOREIGN: Final = Misfit(
-    "note", "unknown_task", "no such task is declared, but the queue may be another service's"
+    "unchecked",
+    "unknown_task",
+    "no such task is declared, but the queue may be another service's",
+    "If it is, declare the task with jobs.remote. Otherwise keep it until those jobs have run",
 )
 
 
@@ -57,7 +60,7 @@ class JobsDeployment(Deployment):
     async def abandoned_queues(self, client: BaseClient[Any], /) -> list[QueueDescription]:
         if not self.is_whole:
             return []
-        return await find_abandoned_queues(client, self.settings, self.tasks, self.work.queue_names)
+        return await find_abandoned_queues(client, self._application)
 
     def keeps_results(self, queue_name: str) -> bool:
         return any(task.keep_result for task in self.tasks.sent_to(queue_name))
@@ -78,21 +81,23 @@ class JobsDeployment(Deployment):
         return None
 
     def _unknown(self, queue_name: str, task_name: str) -> Misfit:
-        """Tell a removed task from another service's.
-
-        Services can share a prefix. So in a queue that this one does not name, only a task of one of
-        its packages counts as removed.
-        """
+        """Tell a removed task from another service's."""
         if self.tasks.is_remote(queue_name, task_name):
             return _REMOTE
         is_own_queue = queue_name in self.work.queue_names or queue_name in self.settings.queues
-        return _GONE if is_own_queue or _package(task_name) in self._packages else _FOREIGN
+        if is_own_queue or self._application.owns_task(task_name):
+            return _GONE
+        return _GONE if not package_of(task_name) and self._owns_plain_names else _FOREIGN
 
     @cached_property
-    def _packages(self) -> set[str]:
-        """Those of the tasks. Without a prefix, a name without a package could be any application's."""
-        packages = {_package(task.name) for task in self.tasks}
-        return packages if self.settings.queue_prefix else packages - {""}
+    def _owns_plain_names(self) -> bool:
+        """Whether a name without a package is more likely this application's than another's."""
+        has_plain_name = any(not package_of(task.name) for task in self.tasks)
+        return has_plain_name or bool(self.settings.queue_prefix)
+
+    @cached_property
+    def _application(self) -> Application:
+        return jobs_application(self.settings, self.tasks, self.work.queue_names)
 
     def needs(self) -> Iterator[Need]:
         for _, name, on_failure in self._on_failures():
@@ -120,8 +125,3 @@ class JobsDeployment(Deployment):
             for task in self.tasks.sent_to(queue_name):
                 if task.on_failure is not None:
                     yield queue_name, task.name, task.on_failure
-
-
-def _package(task_name: str) -> str:
-    package, dot, _ = task_name.partition(".")
-    return package if dot else ""

@@ -8,6 +8,7 @@ import django_in_process as world
 import pytest
 from django.core.management import CommandError, call_command
 
+import raftq
 from raftq.contrib.django.api import base
 
 cluster, client, prefix, configured = world.cluster, world.client, world.prefix, world.configured
@@ -18,10 +19,10 @@ def book(context, account):
     world.calls.put(account)
 
 
-def check(*, fails):
+def check(*flags, fails):
     output = io.StringIO()
     with pytest.raises(CommandError, match="does not fit") if fails else nullcontext():
-        call_command("raftq_worker", "--check", "--json", stdout=output)
+        call_command("raftq_worker", "--check", "--json", *flags, stdout=output)
     return json.loads(output.getvalue())
 
 
@@ -47,3 +48,45 @@ def test_it_finds_removed_tasks_and_changed_arguments(configured, client, prefix
         changed, gone = check(fails=True)["problems"]
     assert (changed["name"], gone["name"]) == ("arguments", "unknown_task")
     assert "2 jobs" in changed["text"]
+
+
+def test_it_reads_a_queue_that_has_left_the_settings(configured, client, prefix):
+    gone = json.dumps({"task": f"{__name__}.gone"}).encode()
+    for name in "staging.default", "staging.mail":
+        client.create_queue(prefix + name, dedup_window="1d")
+        client.send(prefix + name, gone)
+    with configured():
+        book.using(queue_name="mail").enqueue(1)
+    with configured(["default"]):
+        assert any("'mail' in QUEUES" in each["remedy"] for each in check(fails=False)["notes"])
+        client.send(f"{prefix}mail", gone)
+        [problem] = check(fails=True)["problems"]
+        assert (problem["name"], problem["queue"]) == ("unknown_task", f"{prefix}mail")
+        check("--queue=default", fails=False)
+
+
+def test_the_jobs_of_another_subscription_are_unchecked(configured, client, prefix):
+    with configured():
+        book.enqueue(1)
+        client.subscribe(f"{prefix}default", "audit")
+        book.enqueue(2)
+        report = check("--subscription=audit", fails=False)
+    assert report["jobs_read"] == 0 < report["jobs_total"]
+    assert [each["name"] for each in report["unchecked"]] == ["jobs"]
+
+
+def test_a_federation_is_checked_as_far_as_its_home_tells(configured, raftq_cluster):
+    with raftq.FederatedClient(raftq_cluster.url) as federated:
+        federated.add_cluster("east", raftq_cluster.url)
+    options = {
+        "url": raftq_cluster.url,
+        "federation": True,
+        "queue_options": {"clusters": ["east"]},
+    }
+    with configured(**options):
+        book.enqueue()
+        report = check(fails=False)
+    assert (report["jobs_read"], report["jobs_total"]) == (0, 1)
+    assert [each["name"] for each in report["unchecked"]] == ["grant", "jobs"]
+    with configured(**options, tasks={book.module_path: {"key": "{account}"}}):
+        check(fails=True)

@@ -18,7 +18,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django import db
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import transaction
 from django.db.models.functions import Now
 from django.db.models.signals import post_delete, post_save
@@ -674,3 +674,20 @@ def test_a_row_stays_until_a_quorum_has_its_task(with_outbox, stored, sender):
                 enqueue()
         check_waits_for_quorum(send, has_original=rows.exists)
     assert stored() == [CONTENT]
+
+
+def test_the_deploy_check_reads_the_rows_and_leaves_them(with_outbox, capsys):
+    with with_outbox():
+        with outage():
+            pack.enqueue(1)
+            unfit = pack.enqueue(1, 2)
+        with pytest.raises(CommandError, match="does not fit"):
+            call_command("raftq_worker", "--check")
+        output = capsys.readouterr().out
+        assert re.search(f"problem: the outbox .* such as {unfit.id}", output)
+        assert "Read 2 of 2 jobs" in output
+        assert "job cancel" not in output
+        assert rows.count() == 2
+        with failing(OutboxRows, "bodies", db.OperationalError("no such table")):
+            call_command("raftq_worker", "--check")
+        assert re.search("unchecked: .* no such table", capsys.readouterr().out)

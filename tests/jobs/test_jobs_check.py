@@ -173,6 +173,55 @@ def test_a_task_that_was_removed_with_its_queue_is_gone_and_a_moved_one_is_not(c
     assert "queue_without_worker" in names(jobs.check(), "note")
 
 
+@pytest.mark.parametrize(
+    ("removed", "kind"),
+    [("export", "problem"), (f"{__name__}.export", "problem"), ("other.export", "unchecked")],
+)
+def test_the_last_task_of_a_queue_is_never_removed_unnoticed(create, removed, kind):
+    declare(create(), removed, queue="exports").enqueue()
+    jobs = create()
+    declare(jobs)
+    assert names(jobs.check(), kind) == ["unknown_task"]
+
+
+def test_a_removed_task_is_found_without_a_prefix_and_in_an_operators_queue(
+    raftq_cluster, raftq_client
+):
+    raftq_client.create_queue("exports", dedup_window="1d")
+    raftq_client.send("exports", b'{"task": "shop.export"}')
+    with closing(Jobs(raftq_cluster.url)) as jobs:
+        declare(jobs)
+        declare(jobs, "remind")
+        with closing(Jobs(raftq_cluster.url)) as old:
+            declare(old, "report", queue="reports").enqueue()
+        assert [each.queue for each in jobs.check().problems] == ["reports", "exports"]
+
+
+def test_topics_logs_and_secrets_of_others_fail_no_check(jobs, cluster, prefix):
+    declare(jobs).enqueue()
+    with cluster.client(encryption_keys={f"{prefix}secret": b"k" * 32}) as other:
+        other.create_queue(f"{prefix}secret", dedup_window="1d", encrypted=True)
+        other.create_queue(f"{prefix}log", dedup_window="1d", retain_seconds=600)
+        other.create_queue(f"{prefix}topic", dedup_window="1d")
+        other.subscribe(f"{prefix}topic", "billing")
+        other.unsubscribe(f"{prefix}topic", "default")
+        for name in "secret", "log", "topic":
+            other.send(prefix + name, b"news")
+    assert jobs.check().findings == []
+
+
+def test_a_key_that_is_missing_among_others_stops_the_check_and_the_worker(create, prefix):
+    declare(create(encryption_keys={f"{prefix}default": b"k" * 32})).enqueue()
+    same_key = create(encryption_keys={f"{prefix}other": b"k" * 32})
+    declare(same_key)
+    assert not same_key.check().problems
+    jobs = create(encryption_keys={f"{prefix}other": b"x" * 32})
+    declare(jobs)
+    assert names(jobs.check()) == ["encryption"]
+    with pytest.raises(raftq.AccessDenied):
+        jobs.worker().run()
+
+
 def test_what_keeps_a_worker_from_starting_is_a_problem_and_options_are_notes(
     create, client, prefix
 ):

@@ -22,3 +22,5 @@ def test_it_warns_once_of_just_the_ticks_that_it_cannot_get(raftq_cluster, raftq
     assert warned(subscription="billing") == ["dropped"]
     assert warned(subscription="named", filter={"raftq-schedule": "dropped"}) == ["matching"]
     assert warned() == []
+    raftq_client.update_subscription("events", "billing", filter={"raftq-schedule": "dropped"})
+    assert warned(subscription="billing", filter={"type": "order.*"}) == ["matching"]

@@ -16,6 +16,14 @@ LEVELS = {
     "info": "Information",
 }
 
+SHARED_WITH_CHECK = {
+    "jobs/absorbing.py": "own_queue_advice",
+    "jobs/core/queue_rules.py": ".*",
+    "jobs/core/queues.py": "fixed_option_warnings",
+    "jobs/worker_plan.py": "findings",
+}
+"""By module, a pattern for the functions that word a warning for both a worker and `--check`."""
+
 
 def _texts(node: ast.expr) -> list[str]:
     """The texts that a message argument can be. `...` stands for what varies."""
@@ -46,6 +54,20 @@ def _messages(source: str) -> Iterator[tuple[str, str, list[str]]]:
                 )
 
 
+def _shared_warnings(source: str, pattern: str) -> Iterator[str]:
+    """The formatted texts that these functions return, yield or assign to `text`."""
+    for function in ast.walk(ast.parse(source)):
+        if isinstance(function, ast.FunctionDef) and re.fullmatch(pattern, function.name):
+            for node in ast.walk(function):
+                match node:
+                    case (
+                        ast.Assign(targets=[ast.Name(id="text")], value=ast.JoinedStr() as text)
+                        | ast.Return(value=ast.JoinedStr() as text)
+                        | ast.Yield(value=ast.JoinedStr() as text)
+                    ):
+                        yield from _texts(text)
+
+
 def render(current: str) -> str:
     """The page."""
     root = Path(raftq.__file__).parent
@@ -55,6 +77,9 @@ def render(current: str) -> str:
         if package not in {"sim", "bench"}:
             for heading, text, fields in _messages(path.read_text(encoding="utf-8")):
                 found[heading].setdefault((package, text), set()).update(fields)
+    for module, pattern in SHARED_WITH_CHECK.items():
+        for text in _shared_warnings((root / module).read_text(encoding="utf-8"), pattern):
+            found["Warnings"]["jobs", text] = set()
     blocks = []
     for heading, messages in found.items():
         rows = [

@@ -4,12 +4,19 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from django import db
+from django.apps import apps
+
 from raftq.calls.format import Call
-from raftq.client.results import QueueSummary
+from raftq.client.client import BaseClient
+from raftq.client.results import QueueDescription, QueueSummary
 from raftq.contrib.django.checks import cache_problems
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.options import Options
+from raftq.contrib.django.outbox.rows import OutboxRows
 from raftq.contrib.django.queues import outbox_problem
+from raftq.jobs.abandoned import Application, find_abandoned_queues, package_of
+from raftq.jobs.checking.backlog import Backlog
 from raftq.jobs.checking.deployment import Deployment, Misfit, Need
 from raftq.jobs.checking.signatures import signature_misfit
 from raftq.jobs.core.findings import Finding
@@ -27,7 +34,10 @@ class DjangoDeployment(Deployment):
     """`all_queues` has the names of the backend's queues, for all of which a worker relays the outbox."""
 
     settings: Options
+    alias: str
     all_queues: Sequence[str]
+    project_queues: Sequence[str] | None = None
+    """The names in the cluster of all backends' queues. With them, it looks for abandoned queues."""
     _tasks: dict[str, Declaration | Misfit] = field(default_factory=dict)
     """By path. Looking for an unknown task parses its module, which is too slow for each job."""
 
@@ -53,6 +63,40 @@ class DjangoDeployment(Deployment):
         except Exception as error:
             reason = f"the task cannot be loaded: {describe(error)}"
         return Misfit("problem", "unknown_task", reason, _KEEP_TASK)
+
+    async def abandoned_queues(self, client: BaseClient[Any], /) -> list[QueueDescription]:
+        if self.project_queues is None:
+            return []
+        packages = {package_of(task.name) for task in self.work.tasks}
+        packages.update(app.name.partition(".")[0] for app in apps.get_app_configs())
+        application = Application(
+            prefix=self.settings.queue_prefix,
+            in_use=self.project_queues,
+            owns_task=lambda name: package_of(name) in packages,
+            labels_queues=False,
+        )
+        return await find_abandoned_queues(client, application)
+
+    def abandoned_finding(self, queue: QueueDescription) -> Finding:
+        name = self.settings.queue_name(queue.name)
+        remedy = f"Unless it is another project's, list {name!r} in QUEUES until it is empty"
+        return super().abandoned_finding(queue)._replace(remedy=remedy)
+
+    def read_outbox(self) -> list[Backlog]:
+        """Judge the rows that are on their way to the worker's queues. It blocks."""
+        if self.settings.outbox is None:
+            return []
+        rows = OutboxRows(self.alias, self.settings.outbox)
+        backlogs = []
+        for name in self.work.queue_names:
+            backlog = Backlog(self.settings.queue(name), is_outbox=True)
+            try:
+                for body in rows.bodies(name):
+                    backlog.add_body(body, self, lambda call: call.id)
+            except db.Error as error:  # The deploy's migration may have yet to create the table.
+                backlog.refusal = describe(error)
+            backlogs.append(backlog)
+        return backlogs
 
     def needs(self) -> Iterator[Need]:
         if self.settings.outbox is not None:

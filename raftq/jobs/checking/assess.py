@@ -10,7 +10,7 @@ from raftq.jobs.checking.gather import Facts
 from raftq.jobs.checking.grants import grant_findings
 from raftq.jobs.checking.report import CheckReport
 from raftq.jobs.core.findings import Finding, Kind
-from raftq.jobs.core.queue_rules import abandoned_queue, queue_findings, result_log_findings
+from raftq.jobs.core.queue_rules import queue_findings, result_log_findings
 from raftq.jobs.core.queues import fixed_option_warnings
 from raftq.jobs.core.result_log import result_log_problem
 from raftq.jobs.core.settings import FEDERATED_QUEUE_OPTIONS, RESULTS_LOG, Settings
@@ -37,7 +37,7 @@ def assess(deployment: Deployment, facts: Facts) -> CheckReport:
     findings += _schedules(deployment, facts, queues)
     findings += deployment.findings(queues)
     findings += grant_findings(deployment, facts, has_results=bool(with_results))
-    findings += [abandoned_queue(queue, settings) for queue in facts.abandoned]
+    findings += map(deployment.abandoned_finding, facts.abandoned)
     for backlog in facts.backlogs:
         findings += backlog.findings()
     return CheckReport(
@@ -70,10 +70,22 @@ def _queue(name: str, deployment: Deployment, facts: Facts, queues: _Queues) -> 
     yield from queue_findings(queue, settings, deployment.work)
     for text in fixed_option_warnings(queue, deployment.new_queue(settings.queue_name(name))):
         yield Finding("note", "options", name, text)
-    yield from _encryption(queue, settings, lenders=[])
+    is_needed = _needs_key(name, deployment, facts)
+    yield from _encryption(queue, settings, lenders=[], is_needed=is_needed)
 
 
-def _encryption(queue: QueueSummary, settings: Settings, lenders: list[str]) -> Iterator[Finding]:
+def _needs_key(name: str, deployment: Deployment, facts: Facts) -> bool:
+    """Whether the worker is sure to miss the queue's key. It can decrypt with that of any queue."""
+    targets = {schedule.queue for schedule in deployment.schedules}
+    targets.update(need.queue for need in deployment.needs() if need.permission == "send")
+    is_consumed = deployment.settings.queue_name(name) in deployment.work.queue_names
+    has_unreadable = any(each.unreadable for each in facts.backlogs if each.queue == name)
+    return name in targets or (is_consumed and has_unreadable)
+
+
+def _encryption(
+    queue: QueueSummary, settings: Settings, *, lenders: list[str], is_needed: bool = True
+) -> Iterator[Finding]:
     """Compare the queue with the keys. Without one of its own, it takes the one that all `lenders` have."""
     keys = settings.client.get("encryption_keys") or {}
     if not queue.config.get("encrypted"):
@@ -84,12 +96,10 @@ def _encryption(queue: QueueSummary, settings: Settings, lenders: list[str]) -> 
         return
     borrowed = {_sealing_key(keys[name]) for name in lenders}
     if queue.name not in keys and "*" not in keys and len(borrowed) != 1:
-        text = (
-            f"the queue {queue.name!r} is encrypted, and there is no key for it. A worker needs one"
-        )
+        text = f"the queue {queue.name!r} is encrypted, and there is no key for it"
         remedy = "Add it to the application's encryption keys"
-        # A check may run where secrets are not available. Lenders show that it has them.
-        kind: Kind = "problem" if lenders else "unchecked"
+        # A check may run where secrets are not available. Other keys show that it has them.
+        kind: Kind = "problem" if keys and is_needed else "unchecked"
         yield Finding(kind, "encryption", queue.name, text, remedy)
 
 

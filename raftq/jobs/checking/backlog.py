@@ -2,11 +2,12 @@
 
 import re
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
-from raftq.calls.format import MalformedTask, decode
+from raftq.calls.format import Call, MalformedTask, decode
 from raftq.calls.ids import JobId
 from raftq.client.message import BaseMessage
 from raftq.jobs.checking.deployment import Deployment, Misfit
@@ -42,31 +43,41 @@ class Backlog:
     refusal: str = ""
     """Why the reading has not begun, or has ended early."""
     has_promised_result: bool = False
+    is_outbox: bool = False
+    """Whether the jobs are rows of Django's outbox, on their way to the queue."""
     _malformed: int = 0
     _groups: dict[tuple[str, str, str], _Group] = field(default_factory=dict)
 
     def add(self, messages: Iterable[BaseMessage], deployment: Deployment) -> None:
-        queue_name = deployment.settings.queue_name(self.queue)
         for message in messages:
-            self.read += 1
-            try:
-                call = decode(message.body)
-            except MalformedTask:
-                self._malformed += 1
-                continue
-            misfit = deployment.misfit(queue_name, call)
-            if misfit is None:
-                self.has_promised_result |= deployment.promises_result(call)
-            else:
-                self._count(call.task, misfit, JobId.of(call, message))
+            self.add_body(message.body, deployment, partial(JobId.of, message=message))
+
+    def add_body(
+        self, body: bytes, deployment: Deployment, id_of: Callable[[Call], object]
+    ) -> None:
+        self.read += 1
         # A dead job that is retried meanwhile was not counted.
         self.total = max(self.total, self.read)
+        try:
+            call = decode(body)
+        except MalformedTask:
+            self._malformed += 1
+            return
+        misfit = deployment.misfit(deployment.settings.queue_name(self.queue), call)
+        if misfit is None:
+            self.has_promised_result |= deployment.promises_result(call)
+        else:
+            self._count(call.task, misfit, str(id_of(call)))
 
-    def _count(self, task: str, misfit: Misfit, job_id: JobId) -> None:
+    @property
+    def _place(self) -> str:
+        return f"the outbox for {self.queue!r}" if self.is_outbox else f"the queue {self.queue!r}"
+
+    def _count(self, task: str, misfit: Misfit, job_id: str) -> None:
         is_new = (task, misfit.kind, misfit.name) not in self._groups
         if is_new and len(self._groups) >= _GROUPS_MAX:
             task = _OTHER_TASKS
-        new = _Group(task, misfit, str(job_id))
+        new = _Group(task, misfit, job_id)
         self._groups.setdefault((task, misfit.kind, misfit.name), new).count += 1
 
     def findings(self) -> Iterator[Finding]:
@@ -74,27 +85,30 @@ class Backlog:
             yield self._finding(group)
         if self._malformed:
             text = (
-                f"the queue {self.queue!r} has {counted(self._malformed, 'message', grouped=True)} "
-                "without a call of a task. Any worker of tasks makes such a message dead"
+                f"{self._place} has {counted(self._malformed, 'message', grouped=True)} "
+                "without a call of a task, which no version of the code can run"
             )
             yield Finding("note", "not_a_job", self.queue, text)
         if self.unreadable:
             jobs = counted(self.unreadable, "job", grouped=True)
             text = f"{jobs} in the queue {self.queue!r} cannot be decrypted or decoded"
-            remedy = "Give the check and the worker every encryption key that senders have used"
+            remedy = (
+                "Give the check and the worker every encryption key that senders have used. "
+                "A worker exits at a job whose key it lacks"
+            )
             yield Finding("unchecked", "jobs", self.queue, text, remedy)
         if self.refusal:
-            text = f"the jobs in the queue {self.queue!r} cannot be read: {self.refusal}"
+            text = f"the jobs in {self._place} cannot be read: {self.refusal}"
             yield Finding("unchecked", "jobs", self.queue, text)
 
     def _finding(self, group: _Group) -> Finding:
         misfit = group.misfit
         text = (
-            f"the queue {self.queue!r} has {counted(group.count, 'job', grouped=True)} of "
+            f"{self._place} has {counted(group.count, 'job', grouped=True)} of "
             f"{group.task:.200}, such as {group.first_id:.200}: {misfit.reason}"
         )
         remedy = misfit.remedy
-        if misfit.kind == "problem" and _PLAIN_NAME.fullmatch(group.task):
+        if misfit.kind == "problem" and not self.is_outbox and _PLAIN_NAME.fullmatch(group.task):
             selection = shlex.join(["--queue", self.queue, "--task", group.task])
             remedy += f". Or drop all waiting jobs of the task with `raftq job cancel {selection}`"
         return Finding(misfit.kind, misfit.name, self.queue, text, remedy)

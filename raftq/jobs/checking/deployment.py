@@ -9,6 +9,7 @@ from raftq.calls.format import Call
 from raftq.client.client import BaseClient
 from raftq.client.results import DEFAULT_SUBSCRIPTION, QueueDescription, QueueSummary
 from raftq.jobs.core.findings import Finding, Kind
+from raftq.jobs.core.queue_rules import abandoned_queue
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.core.workload import Workload
 from raftq.worker import Schedule
@@ -81,6 +82,9 @@ class Deployment(ABC):
         """Whether a job's sender has asked for a result, whatever the new code declares."""
         return False
 
-    async def abandoned_queues(self, _client: BaseClient[Any], /) -> list[QueueDescription]:
+    @abstractmethod
+    async def abandoned_queues(self, client: BaseClient[Any], /) -> list[QueueDescription]:
         """Return the application's queues that hold jobs, although no task names them."""
-        return []
+
+    def abandoned_finding(self, queue: QueueDescription) -> Finding:
+        return abandoned_queue(queue, self.settings)

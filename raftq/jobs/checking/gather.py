@@ -132,7 +132,8 @@ async def _read(
         )
         async for step in steps:
             backlog.unreadable += step.unreadable
-            messages = [found.message for found in step.found]
+            messages = [found.message for found in step.found if not found.is_for_others]
+            backlog.total -= len(step.found) - len(messages)
             # Validators and imports are the application's code, which may block or use this client.
             await asyncio.to_thread(backlog.add, messages, deployment)
             report()

@@ -27,5 +27,6 @@ class Finding(NamedTuple):
 
 
 def warn_of(findings: Iterable[Finding]) -> None:
+    """Log each as a message of its own, because error trackers group records by their format."""
     for finding in findings:
-        log.warning("%s", f"{finding.text}. {finding.remedy}" if finding.remedy else finding.text)
+        log.warning(f"{finding.text}. {finding.remedy}" if finding.remedy else finding.text)

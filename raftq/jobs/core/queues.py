@@ -232,7 +232,7 @@ class TaskQueues:
         if self._checked_ids.get(queue_name) != queue.id:
             self._checked_ids[queue_name] = queue.id
             for text in fixed_option_warnings(queue, wanted):
-                self.settings.log.warning("%s", text)
+                self.settings.log.warning(text)
 
 
 class _Timing(NamedTuple):

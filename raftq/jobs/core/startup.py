@@ -9,9 +9,7 @@ from raftq.backoff import Backoff
 from raftq.errors import RaftqError
 from raftq.jobs.core.findings import warn_of
 from raftq.jobs.core.queue_rules import queue_findings, result_log_findings
-from raftq.jobs.core.queues import (
-    TaskQueues,
-)
+from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.core.workload import Workload

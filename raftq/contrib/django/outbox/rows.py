@@ -5,6 +5,7 @@ no model signals, because a receiver that enqueues a task for every change would
 """
 
 import os
+from collections.abc import Iterator
 from datetime import timedelta
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
@@ -130,6 +131,11 @@ class OutboxRows:
         """The rows that have been due longest. No position is kept: rows commit in any order."""
         due = self._all().filter(queue_name=queue_name, relay_at__lte=Now())
         return list(due.order_by("relay_at", "id")[:limit])
+
+    def bodies(self, queue_name: str) -> Iterator[bytes]:
+        """Return the calls of all rows of a queue, also of those that are not due."""
+        rows = self._all().filter(queue_name=queue_name)
+        return map(bytes, rows.values_list("body", flat=True).iterator())
 
     def neglected_backends(self, *, overdue_seconds: float) -> list[str]:
         """The other backends in the table that have a row which has been due for this long."""

@@ -7,7 +7,7 @@ import threading
 from argparse import ArgumentParser
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -145,9 +145,14 @@ class Command(BaseCommand):
         from raftq.jobs.checking import output  # noqa: PLC0415 - a worker starts sooner without it.
 
         _, handler, deployment = _plan(flags, owns_process=True)
+        if not flags["queue"]:
+            deployment = replace(deployment, project_queues=_project_queues())
+        # The outbox comes first, so that a row that is relayed meanwhile is not missed.
+        outbox = deployment.read_outbox()
         thread = handler.backend.cluster.thread
         with output.showing_progress() as progress:
             facts = thread.run(gather(thread.client, deployment, progress))
+        facts.backlogs += outbox
         report = output.for_cluster(assess(deployment, facts), deployment.settings.url)
         if flags["json"]:
             self.stdout.write(json.dumps(output.report_json(report)))
@@ -210,6 +215,7 @@ def _plan(flags: dict[str, Any], *, owns_process: bool) -> _Plan:
         work=work,
         other_schedules=schedules,
         subscription=flags["subscription"] or DEFAULT_SUBSCRIPTION,
+        alias=backend.alias,
         all_queues=_queue_names(backend, None),
     )
     return _Plan(worker, handler, deployment)
@@ -261,6 +267,14 @@ def _alias(wanted: str | None) -> str:
     if alias not in aliases:
         raise InvalidArgument(f"{alias!r} is no raftq backend; give --backend one of {aliases}")
     return alias
+
+
+def _project_queues() -> list[str]:
+    return [
+        backend.settings.queue(name)
+        for backend in raftq_backends()
+        for name in _queue_names(backend, None)
+    ]
 
 
 def _queue_names(backend: RaftqBackend, given: list[str] | str | None) -> list[str]:
