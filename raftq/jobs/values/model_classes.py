@@ -32,6 +32,11 @@ def reads_field_names(cls: Any) -> bool:
     return "by_name" in inspect.signature(cls.model_validate_json).parameters
 
 
+def is_table_row(cls: Any) -> bool:
+    """Whether it is a table of SQLModel. Only `model_validate` converts its fields, such as a UUID."""
+    return bool(cls.model_config.get("table"))
+
+
 def json_key(cls: Any, name: str) -> str:
     """The key of a field in the model's JSON."""
     if not is_model(cls) or reads_field_names(cls):

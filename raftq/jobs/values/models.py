@@ -1,5 +1,6 @@
 """Writes and reads pydantic's models through their own methods."""
 
+import inspect
 from collections.abc import Callable, Iterable
 from datetime import datetime
 from functools import partial
@@ -63,6 +64,9 @@ def model_reader(cls: Any, *, is_json: bool) -> Callable[[Any], Any]:
 
     options = {"by_name": True} if reads_field_names(cls) else {}
     validate_json = partial(cls.model_validate_json, **options)
+    parameters = inspect.signature(cls.model_validate).parameters.values()
+    if not any(each.name == "by_name" or each.kind is each.VAR_KEYWORD for each in parameters):
+        options = {}  # SQLModel overrides the method without that parameter.
     validate = partial(cls.model_validate, strict=False, **options)
 
     def read_model(data: Any) -> Any:

@@ -27,6 +27,7 @@ from raftq.jobs.values.kinds import (
     kind_of,
     time_class_behind,
 )
+from raftq.jobs.values.model_classes import is_table_row
 from raftq.jobs.values.models import InvalidModel, model_reader
 from raftq.jobs.values.refusals import Misfit
 from raftq.jobs.values.texts import parser_of
@@ -89,6 +90,11 @@ class _Pass:
     )
     """What a member of a union has made of a part of the JSON: that part, and a value or an error.
     Without it, each level of a recursive union would double the time."""
+
+    @property
+    def was_sent_extended(self) -> bool:
+        """Whether the sender chose the extended format. A translation also uses it for the other one."""
+        return self.accepts_defaults if self.has_directions else self.is_extended
 
     def read_in_model(self, data: Any, hint: Hint) -> Any:
         """Read a field of a model by its type alone. There, either format can have paths and URLs."""
@@ -287,11 +293,14 @@ def _extended_text(cls: type) -> _Function:
 def _model(cls: type) -> _Function:
     from_json = model_reader(cls, is_json=True)
     from_values = model_reader(cls, is_json=False)
+    from_extended = from_values if is_table_row(cls) else from_json
 
     def validate(data: Any, state: _Pass) -> Any:
         if state.has_directions and (followed := _follow_directions(data, state)) != data:
             return from_values(followed)
-        return None if data is None else from_json(data)
+        if data is None:
+            return None
+        return from_extended(data) if state.was_sent_extended else from_json(data)
 
     def read_model(data: Any, state: _Pass) -> Any:
         try:
