@@ -39,6 +39,15 @@ def test_without_a_cluster_it_says_whom_it_awaits_and_what_to_do(monkeypatch, ru
     assert "127.0.0.1:7402, for up to 10 s; is `raftq dev` running?" in without_url
 
 
+def test_raftq_dev_is_suggested_for_any_local_address_and_once_in_an_error(monkeypatch, run):
+    error = ConnectionFailed("no node could be reached; is `raftq dev` running?")
+    monkeypatch.setattr(connect, "open_client", lambda servers: Failing(error))
+    monkeypatch.setattr(connect, "SILENT_SECONDS", 0)
+    arguments = ("queue", "list", "--url", "raftq://localhost:1")
+    assert run(*arguments).stderr.count("raftq dev") == 1
+    assert "10 s; is `raftq dev` running?" in run(*arguments, env={"FORCE_COLOR": "1"}).stderr
+
+
 @pytest.mark.parametrize(
     ("found", "used"),
     [

@@ -2,16 +2,20 @@
 
 import json
 import random
+from unittest.mock import Mock
 
 import pytest
 from support.waiting import until
 from typer.testing import CliRunner
 
 import raftq
+from raftq.batch import encode_headers
 from raftq.cli.main import app
 from raftq.embedded.testing import ControlledCluster
 from raftq.filters import Exact, Matcher, encode_filter
 from raftq.near_misses import NearMissFinder, explain_miss
+from raftq.queue.state.batch_matcher import BatchMatcher
+from raftq.server.stats.near_misses import RecentNearMisses
 from raftq.worker import Worker
 
 pytestmark = pytest.mark.cluster
@@ -86,6 +90,20 @@ def test_a_near_miss_is_logged_once_and_explained(admin, caplog):
     facts = findings(admin, "typed", "seven")["near_miss"].facts
     assert facts == {"header": "tenant", "sent": "text", "wanted": "an integer"}
     assert "near_miss" not in findings(admin, "typed", "analytics")
+
+
+def test_a_new_leader_does_not_report_what_it_saw_as_a_follower():
+    text = encode_filter({"tenant": 7})
+    subscription, matcher = Mock(filter=text), BatchMatcher([text])
+    subscription.name = "seven"
+    partition = Mock(queue=1, filters=Mock(matcher=matcher), subscriptions={"seven": subscription})
+    machine = Mock(level=7, take_changed=lambda _: [1], partitions_of=lambda _: [partition])
+    recent = RecentNearMisses(lambda: 0, str)
+    for was_leading in (False, True):
+        matcher.match_all([encode_headers({"tenant": "7"})])
+        recent.examine_group(machine, is_leading=was_leading)
+        recent.examine_group(machine, is_leading=True)
+        assert (recent.latest(1, "seven", text) is not None) == was_leading
 
 
 def test_a_near_miss_is_what_another_type_would_have_matched():

@@ -93,15 +93,18 @@ def closed_port():
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
-def test_a_worker_says_what_it_waits_for(closed_port, caplog, is_silent):
+def test_a_worker_says_what_it_waits_for(closed_port, caplog, monkeypatch, is_silent):
+    monkeypatch.setattr(outage_notice, "_SILENT_SECONDS", 0 if is_silent else 600)
     if is_silent:
         closed_port.listen()
     address = Address(*closed_port.getsockname())
     with working(Jobs(f"raftq://me:hunter2@{address}", timeout="1h")):
         until(lambda: caplog.messages)
-    assert (
-        caplog.messages[0] == f"waiting for the raftq cluster at {address}; is `raftq dev` running?"
-    )
+    notice = caplog.messages[0]
+    assert notice.startswith(f"waiting for the raftq cluster at {address}")
+    assert "`raftq dev`" in notice
+    assert "hunter2" not in notice
+    assert ("may be busy" in notice) == is_silent
 
 
 def test_a_sender_says_so_once_and_fails_briefly(closed_port, caplog, monkeypatch):
@@ -129,4 +132,8 @@ def test_without_a_url_it_finds_the_dev_cluster(cluster, prefix, closed_port, mo
     addresses += parse_url(cluster.url).addresses
     assert jobs.remote("any").enqueue().status().state == "ready"
     assert f"so it uses {addresses[1]}" in caplog.text
+    jobs.close()
+    monkeypatch.setenv("RAFTQ_URL", "")
+    with pytest.raises(raftq.InvalidArgument, match="URL"):
+        jobs.remote("any").enqueue()
     jobs.close()

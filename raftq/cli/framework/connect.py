@@ -14,6 +14,7 @@ from raftq.cli.framework.output import is_terminal, print_note
 from raftq.cli.framework.similar_queues import suggestion
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import KEYS_VARIABLE, read_keys
+from raftq.client.transport.outage_notice import DEV_QUESTION, are_local
 from raftq.client.transport.url import parse_url
 from raftq.env import loop
 from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueNotFound, TlsError
@@ -100,8 +101,9 @@ def note_default_cluster(servers: ServerOptions) -> None:
 def _note_slow_connect(servers: ServerOptions) -> None:
     if is_terminal(sys.stderr):
         # The URL itself is not printed, because it may hold a secret.
-        nodes = ", ".join(map(str, parse_url(servers.url).addresses))
-        hint = "; is `raftq dev` running?" if servers.url == DEFAULT_URL else ""
+        addresses = parse_url(servers.url).addresses
+        nodes = ", ".join(map(str, addresses))
+        hint = DEV_QUESTION if are_local(addresses) else ""
         print_note(f"still trying to reach {nodes}, for up to {servers.timeout:g} s{hint}")
 
 
@@ -115,8 +117,9 @@ def advised() -> Iterator[None]:
     except ConnectionFailed as error:
         if " s3://" in str(error):  # The object store is unreachable, not the cluster.
             raise
+        problem = str(error).replace(DEV_QUESTION, "")
         raise ConnectionFailed(
-            f"{error}; start a cluster with `raftq dev`, or point to a running one with --url or RAFTQ_URL",
+            f"{problem}; start a cluster with `raftq dev`, or point to a running one with --url or RAFTQ_URL",
             outcome=error.outcome,
         ) from error
     except AccessDenied as error:

@@ -115,6 +115,7 @@ def unsubscribe(
     """Delete a subscription with its messages and dead letters, and count them.
 
     Other subscriptions keep theirs. The counts are from just before the deletion.
+    JSON has them in `dropped`, which is left out if a deletion has dropped nothing.
 
     ```
     raftq queue unsubscribe orders debugging --dry-run

@@ -14,6 +14,8 @@ _SILENT_SECONDS: Final = 1.5
 _SHORT_WAIT_SECONDS: Final = 2.0
 """A call with no more time than this soon raises its own error, or is a refresh in the background."""
 
+DEV_QUESTION: Final = "; is `raftq dev` running?"
+
 _log: Final = logging.getLogger("raftq.client")
 
 
@@ -29,21 +31,29 @@ class OutageNotice:
     @property
     def advice(self) -> str:
         """The end of a sentence that says that no node responds."""
-        if self.is_enabled and all(map(_is_local, self._addresses)):
-            return "; is `raftq dev` running?"
-        return ""
+        return DEV_QUESTION if self.is_enabled and are_local(self._addresses) else ""
 
     def dialing(self, seconds: float) -> None:
         """Note that a call begins to wait for a connection, for up to this long."""
         if self.is_enabled and seconds > _SHORT_WAIT_SECONDS and self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_SILENT_SECONDS, self.unreachable)
+            self._timer = asyncio.get_running_loop().call_later(_SILENT_SECONDS, self._slow)
 
     def unreachable(self) -> None:
         """Log the notice if a call is waiting."""
+        self._log_once(self.advice)
+
+    def _slow(self) -> None:
+        """Log the notice without implying that the cluster is down, since it may only be busy."""
+        detail = ", which has not responded yet and may be busy"
+        if are_local(self._addresses):
+            detail += "; if you have none, start one with `raftq dev`"
+        self._log_once(detail)
+
+    def _log_once(self, detail: str) -> None:
         if self._timer is not None and not self._is_logged:
             self._is_logged = True
             nodes = ", ".join(map(str, self._addresses))
-            _log.warning("waiting for the raftq cluster at %s%s", nodes, self.advice)
+            _log.warning("waiting for the raftq cluster at %s%s", nodes, detail)
 
     def end(self) -> None:
         """Note that a node has responded, or that the client is closed."""
@@ -51,6 +61,11 @@ class OutageNotice:
             self._timer.cancel()
         self._timer = None
         self._is_logged = False
+
+
+def are_local(addresses: Sequence[Address]) -> bool:
+    """Whether all of them are on this machine."""
+    return all(map(_is_local, addresses))
 
 
 def _is_local(address: Address) -> bool:

@@ -3,10 +3,12 @@
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+from raftq import levels
 from raftq.ids import QueueId
 from raftq.limits import SECOND
 from raftq.near_misses import Headers, NearMiss, explain_miss
 from raftq.observability.logs import logger
+from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 
@@ -40,10 +42,27 @@ class RecentNearMisses:
         self._name_of = name_of
         self._seen: dict[_Key, _Seen] = {}
 
-    def collect(self, partitions: Iterable[Partition]) -> None:
-        """Examine the headers that these partitions have set aside, and forget old near misses."""
+    def forget_old(self) -> None:
         oldest = self._now() - _KEPT_MICROS
         self._seen = {key: seen for key, seen in self._seen.items() if seen.at > oldest}
+
+    def examine_group(self, machine: QueueMachine, *, is_leading: bool) -> None:
+        """Collect from the queues that have changed since the last call.
+
+        A follower drops its near misses. Otherwise it would report them as new when it is elected.
+        """
+        if not levels.FILTERS.at(machine.level):
+            return
+        changed = machine.take_changed("near misses")
+        for queue in machine.queues() if changed is None else changed:
+            partitions = machine.partitions_of(queue)
+            if is_leading:
+                self.collect(partitions)
+            else:
+                _drop_near_misses(partitions)
+
+    def collect(self, partitions: Iterable[Partition]) -> None:
+        """Examine the headers that these partitions have set aside."""
         for partition in partitions:
             matcher = partition.filters.matcher
             if matcher is None or not (examples := matcher.take_near_misses()):
@@ -69,3 +88,9 @@ class RecentNearMisses:
             subscription=subscription.name,
             reason=str(miss),
         )
+
+
+def _drop_near_misses(partitions: Iterable[Partition]) -> None:
+    for partition in partitions:
+        if partition.filters.matcher is not None:
+            partition.filters.matcher.take_near_misses()

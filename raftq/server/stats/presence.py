@@ -5,7 +5,7 @@ samples the node. Values are rounded, so that small changes cause no update.
 """
 
 from asyncio import TimerHandle
-from collections.abc import Callable, Container, Iterator, Sized
+from collections.abc import Callable, Container, Sized
 from typing import Any, Final, Protocol, cast
 
 from raftq.ids import GroupId, Micros, Partition, QueueId
@@ -30,7 +30,6 @@ from raftq.presence.facts import (
     slow_in,
 )
 from raftq.queue.machine import QueueMachine
-from raftq.queue.state.partition import Partition as PartitionState
 from raftq.server.context import NodeContext
 from raftq.server.stats import consumers
 from raftq.server.stats.elastic import ElasticPartitions
@@ -165,7 +164,7 @@ class NodeStats:
     def _sample(self, now: Micros, replica: StatusReplica) -> None:
         self.counts.second_passed()
         self.elastic.second_passed()
-        self.near_misses.collect(self._partitions_with_sends())
+        self._collect_near_misses()
         metadata = self._context.metadata.machine
         for group in metadata.groups() if metadata is not None else ():
             local = self._context.host.groups.get(group.group)
@@ -177,14 +176,11 @@ class NodeStats:
         replica.set_facts(self._reported)
         self._late = 0
 
-    def _partitions_with_sends(self) -> Iterator[PartitionState]:
-        """Yield the partitions that this node leads, of the queues that have had messages lately."""
-        rates = self.counts.by_partition()
-        queues = dict.fromkeys(queue for (queue, _), each in rates.items() if each.published)
+    def _collect_near_misses(self) -> None:
+        self.near_misses.forget_old()
         for group in self._context.host.groups.values():
-            if group.leading and isinstance(group.machine, QueueMachine):
-                for queue in queues:
-                    yield from group.machine.partitions_of(queue)
+            if isinstance(group.machine, QueueMachine):
+                self.near_misses.examine_group(group.machine, is_leading=group.leading)
 
     def _facts(self) -> dict[str, Any]:
         """This node's row, the most important entries first."""
