@@ -8,6 +8,8 @@ import pytest
 from gateway_world import run
 
 from raftq.batch.returned import MARKER, marker_for
+from raftq.queue.consuming import preview
+from raftq.queue.snapshots import encoding
 from raftq.server.dead_letters.foreign_runs import ForeignRun
 
 TIME_US = 1_800_000_005_123_457
@@ -73,15 +75,25 @@ async def check(client, seen, own, count):
 
 
 @pytest.mark.parametrize("options", ORDERINGS.values(), ids=ORDERINGS)
-def test_own_messages_among_letters_are_delivered_once_in_every_ordering(options):
+def test_own_messages_among_letters_are_delivered_once_in_every_ordering(monkeypatch, options):
+    length, is_unchanged = ForeignRun.length, []
+
+    def compared_length(self, most, **how):
+        before = b"".join(encoding.capture(self._partition, 8).stream())
+        found = length(self, most, **how)
+        is_unchanged.append(b"".join(encoding.capture(self._partition, 8).stream()) == before)
+        return found
+
     async def scenario(gateway):
-        client, seen, own = gateway.admin, [], [300, 301, 1199]
-        before = await fill(client, 1200, own, **options)
+        client, seen, own = gateway.admin, [], [300, 301, 999]
+        before = await fill(client, 1000, own, **options)
         await by_lease(gateway.clients["worker"], seen)
-        await check(client, seen, own, 1200)
+        await check(client, seen, own, 1000)
         assert (await client.send("q", b"", key=b"k")).index - before < 120
 
+    monkeypatch.setattr(ForeignRun, "length", compared_length)
     run(scenario)
+    assert set(is_unchanged) == {True}
 
 
 @pytest.mark.parametrize("ordering", ["plain", "key"])
@@ -159,4 +171,54 @@ def test_a_wrong_preview_neither_loses_nor_fails_a_message(monkeypatch):
         ]
 
     monkeypatch.setattr(ForeignRun, "length", too_long)
+    run(scenario)
+
+
+@pytest.mark.parametrize("ordering", ["fifo", "key and priorities", "priorities", "fair"])
+def test_a_backlog_that_is_too_deep_to_copy_is_passed_in_bulk_too(monkeypatch, ordering):
+    async def scenario(gateway):
+        client, seen, own = gateway.admin, [], [300, 301, 340, 1998, 1999]
+        before = await fill(client, 2000, own, delivery_limit=1, **ORDERINGS[ordering])
+        await by_receive(client, seen)
+        assert sorted((each.offset, each.failures) for each in seen) == [(n, 0) for n in own]
+        assert (await client.describe_queue("q")).settled == 2000
+        assert (await client.send("q", b"", key=b"k")).index - before < 400
+
+    monkeypatch.setattr(preview, "COPY_COST_MAX", -1)
+    run(scenario)
+
+
+@pytest.mark.parametrize("ordering", ["fifo", "key and priorities", "fair"])
+def test_requeued_messages_keep_the_order_of_their_key(monkeypatch, ordering):
+    async def scenario(gateway):
+        client, seen = gateway.admin, []
+        own = sorted(random.Random(2).sample(range(400), 60))
+        options = {**ORDERINGS[ordering], "ordering": "key", "delivery_limit": 1}
+        await fill(client, 400, own, **options)
+        await asyncio.gather(by_receive(client, seen), by_lease(client, seen))
+        assert sorted(each.offset for each in seen) == own
+        assert any(each.delivery_count > 1 for each in seen)
+        for key in {each.key for each in seen}:
+            offsets = [each.offset for each in seen if each.key == key]
+            assert offsets == sorted(offsets)
+
+    monkeypatch.setattr(preview, "COPY_COST_MAX", -1)
+    run(scenario)
+
+
+def test_a_pass_that_never_settles_its_delivery_fails_no_message(monkeypatch):
+    async def hang(_self, _offsets):
+        monkeypatch.undo()
+        await asyncio.sleep(12)
+
+    async def scenario(gateway):
+        client, seen = gateway.admin, []
+        await fill(client, 6, [4, 5], ordering="key", delivery_limit=1)
+        await client.receive("q", max_messages=1)
+        await asyncio.sleep(15)
+        await by_receive(client, seen)
+        assert [(each.offset, each.delivery_count) for each in seen] == [(4, 2), (5, 2)]
+
+    monkeypatch.setattr(preview, "COPY_COST_MAX", -1)
+    monkeypatch.setattr(ForeignRun, "read", hang)
     run(scenario)

@@ -32,6 +32,7 @@ _FAILED_LIST_US: Final = 10 * SECOND_US
 _LISTS_MAX: Final = 256
 _DELIVERIES_BEFORE_BULK: Final = 3
 _DELIVERIES_BEFORE_BULK_MAX: Final = 48
+_WORTHWHILE_LETTERS: Final = 16
 _BULK_MESSAGES: Final = 200
 """A receiver whose deliveries are this large needs no help."""
 
@@ -62,9 +63,9 @@ class BulkPassing:
         passed = 0
         with suppress(RaftqError):
             passed = (await self._router.call(request, seconds, group=target.group))["passed"]
-        if passed:
+        if passed >= _WORTHWHILE_LETTERS:
             self._due_at = _DELIVERIES_BEFORE_BULK
-        else:  # The leader pays for each preview, so useless requests become rarer.
+        else:  # A request costs a preview or requeues own messages, so poor ones become rarer.
             self._in_a_row = 0
             self._due_at = min(2 * self._due_at, _DELIVERIES_BEFORE_BULK_MAX)
 

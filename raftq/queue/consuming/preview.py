@@ -1,24 +1,33 @@
 """Tells in which order the next delivery would take a subscription's messages, without changing the state.
 
-It takes them from a copy of the ready queue, which is built as a restore builds one. A restored replica
-makes the same decisions as any other, so this holds for every ordering.
+Order by offset or timestamp can be read directly. For the others it takes the messages from a copy of the
+ready queue, which is built as a restore builds one, and therefore makes the same decisions.
 """
 
 from collections.abc import Iterator
 from copy import copy
 from typing import Final
 
+from raftq.queue.ordering.by_time import ByTime
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.per_key import PerKeyQueue
-from raftq.queue.ordering.ready_queue import ReadyQueue
+from raftq.queue.ordering.ready_queue import FifoQueue, ReadyQueue
 from raftq.queue.ordering.scan_budget import ScanBudget
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.chunks import run
-from raftq.queue.structures.spans import ROWS_PER_SPAN
+from raftq.queue.structures.spans import ROWS_PER_SPAN, Span
 
-COPIED_ROWS_MAX: Final = 12_000
-"""Copying a larger ready queue would stall the node. A backlog that is still one range has no rows."""
+COPY_COST_MAX: Final = 1_100
+"""In messages that are sorted by key. Copying a larger ready queue would stall the node."""
+_PACKED_ROWS_PER_MESSAGE: Final = 4
+"""This many rows of a fair or prioritized queue cost as much to copy as one such message."""
+
+
+def can_preview(subscription: Subscription) -> bool:
+    """Whether `next_offsets` is quick enough for this subscription."""
+    is_direct = isinstance(subscription.ready_queue, FifoQueue | ByTime)
+    return is_direct or _copy_cost(subscription) <= COPY_COST_MAX
 
 
 def next_offsets(
@@ -30,29 +39,41 @@ def next_offsets(
     """
     if not subscription.ready_queue.messages or subscription.is_joining:
         return
-    if _rows_to_copy(subscription) > COPIED_ROWS_MAX:
-        return
-    ready_queue = _copy_ready_queue(partition, subscription)
-    if after_acks:
-        for span in subscription.in_flight.spans():
-            ready_queue.end(span.start, span.stop)
     limit = partition.delivery_limit if partition.config.is_sqs else 0
-    while (head := ready_queue.head()) is not None:
-        if limit and head.failures >= limit:
+    for span in _next_spans(partition, subscription, after_acks=after_acks):
+        if limit and span.failures >= limit:
             return  # The delivery would dead-letter it, and take another message instead.
-        yield head.start
-        ready_queue.take_head(head.start + 1)
+        yield from range(span.start, span.stop)
 
 
-def _rows_to_copy(subscription: Subscription) -> int:
+def _next_spans(
+    partition: Partition, subscription: Subscription, *, after_acks: bool
+) -> Iterator[Span]:
+    original = subscription.ready_queue
+    if isinstance(original, FifoQueue):
+        yield from original.waiting
+        yield from original.new(original.first, original.last)
+    elif isinstance(original, ByTime):
+        yield from original.upcoming()
+    else:
+        copied = _copy_ready_queue(partition, subscription)
+        if after_acks:
+            for span in subscription.in_flight.spans():
+                copied.end(span.start, span.stop)
+        while (head := copied.head()) is not None:
+            yield head._replace(stop=head.start + 1)
+            copied.take_head(head.start + 1)
+
+
+def _copy_cost(subscription: Subscription) -> int:
     ready_queue = subscription.ready_queue
     if isinstance(ready_queue, PerKeyQueue):
-        rows = ready_queue.in_fifos
+        cost = ready_queue.in_fifos
     else:
-        rows = ready_queue.encoding_cost * ROWS_PER_SPAN
+        cost = ready_queue.encoding_cost * ROWS_PER_SPAN // _PACKED_ROWS_PER_MESSAGE
     if isinstance(ready_queue, PerKeyQueue | FairQueue):
-        rows += subscription.in_flight_messages + subscription.delayed_messages
-    return rows
+        cost += subscription.in_flight_messages + subscription.delayed_messages
+    return cost
 
 
 def _copy_ready_queue(partition: Partition, subscription: Subscription) -> ReadyQueue:

@@ -7,34 +7,37 @@ Rules:
    the delivery counts of the subscription's own messages.
 2. It previews and proposes in one step, once the group has applied all earlier proposals. In a group that is
    never idle, it is enough that no receive of this subscription is on its way.
-3. It acknowledges only what it has seen to be foreign. A message that has moved to the front in between, as by
-   a timeout, is requeued without a failure.
-4. Requests for one subscription take turns. So its receivers wait here, and do not disturb rule 2.
+3. Where a preview would stall the node, it doubles the size of its deliveries until one has an own message.
+4. It acknowledges only what it has seen to be foreign, and requeues the rest without a failure.
+   Its deliveries count as prefetched, so that a crash of the leader fails no message either.
+5. Requests for one subscription take turns. So its receivers wait here, and do not disturb rule 2.
+   One that has waited skips rule 3, or each would take and requeue the same own message.
 """
 
 import asyncio
 from collections.abc import Callable
 from functools import partial
 from itertools import count, groupby
-from typing import Final, NamedTuple
+from typing import Final
 from weakref import WeakValueDictionary
 
+from raftq import levels
 from raftq.errors import QueueNotFound
 from raftq.ids import GroupId, Partition, QueueId, SessionId
 from raftq.limits import SECOND
 from raftq.queue import commands
 from raftq.queue.commands import By, Item, Taker
+from raftq.queue.consuming.preview import can_preview
 from raftq.queue.replies import Delivered, Delivery, SessionOpened
-from raftq.server.dead_letters.foreign_runs import ForeignRun
+from raftq.queue.state.subscription import Subscription
+from raftq.server.dead_letters.foreign_runs import RUN_MIN, ForeignRun
 from raftq.server.handlers.standbys import check_in_service
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.presence import NodeStats
 from raftq.wire import operations as ops
 
-_RUN_MIN: Final = 4
-"""Fewer letters are not worth the log entries of a session."""
-_RUN_MAX: Final = 1_000
+_RUN_MAX: Final = 250
 _REQUEST_MICROS: Final = 1 * SECOND
 """No delivery is begun later than this after a request's arrival."""
 _VISIBILITY_MICROS: Final = 10 * SECOND
@@ -61,17 +64,27 @@ class PassLettersOperation:
         if queue is None:
             raise QueueNotFound(f"queue {fields['queue']} was deleted")
         key = (call.group.group, queue.queue, fields["subscription"])
-        passing = _Passing(call, fields, queue.name, self._stats, partial(self._has_receives, key))
-        async with self._turns.setdefault(key, asyncio.Lock()):
+        for partition in call.machine.partitions_of(queue.queue):
+            subscription = partition.subscriptions.get(fields["subscription"])
+            if partition.number == fields["partition"] and subscription is not None:
+                break
+        else:
+            return {"passed": 0}
+        turn = self._turns.setdefault(key, asyncio.Lock())
+        passing = _Passing(
+            call,
+            fields,
+            subscription=subscription,
+            run=ForeignRun(call.group.log, queue.name, partition, subscription),
+            stats=self._stats,
+            has_receives=partial(self._has_receives, key),
+            may_guess=not turn.locked(),
+        )
+        async with turn:
             return {"passed": await passing.run()}
 
     def _has_receives(self, key: _Key) -> bool:
         return any(is_receiving(*key) for is_receiving in self._is_receiving)
-
-
-class _Plan(NamedTuple):
-    run: ForeignRun
-    length: int
 
 
 class _Passing:
@@ -81,15 +94,22 @@ class _Passing:
         self,
         call: ServerCall,
         fields: ops.PassLetters,
-        queue_name: str,
+        *,
+        subscription: Subscription,
+        run: ForeignRun,
         stats: NodeStats,
         has_receives: Callable[[], bool],
+        may_guess: bool,
     ) -> None:
         self._call = call
         self._queue = fields["queue"]
         self._partition = Partition(fields["partition"])
         self._subscription = fields["subscription"]
-        self._queue_name = queue_name
+        self._state = subscription
+        self._run = run
+        self._prefetch = levels.PREFETCH.at(call.machine.level)
+        self._may_guess = may_guess and self._prefetch
+        self._passed = 0
         self._stats = stats
         self._has_receives = has_receives
         self._until = call.context.now() + _REQUEST_MICROS
@@ -97,55 +117,71 @@ class _Passing:
 
     async def run(self) -> int:
         call = self._call
-        if not self._has_time() or await self._plan(_RUN_MIN) is None:
+        if not self._has_time() or not await self._plan(RUN_MIN):
             return 0
         session = (await call.propose(commands.encode_open_session(), SessionOpened)).session
-        total = 0
         try:
-            while plan := await self._plan(_RUN_MAX):
-                passed = await self._pass(session, plan)
-                total += passed
-                if not passed or not self._has_time():
+            while size := await self._plan(_RUN_MAX):
+                may_continue = await self._pass(session, size)
+                if not may_continue or not self._has_time():
                     break
         finally:
             await call.submit(commands.encode_release(session, 0, goodbye=True))
-        return total
+        return self._passed
 
     def _has_time(self) -> bool:
         return self._call.context.now() < self._until and not self._call.request.is_cancelled
 
-    async def _plan(self, most: int) -> _Plan | None:
-        """Apply rule 2. The plan holds until the caller waits for anything."""
-        group = self._call.group
-        for check in count():
-            if not self._has_receives() and (not group.backlog_bytes or check >= _IDLE_CHECKS):
-                break
-            if not self._has_time():
-                return None
-            await asyncio.sleep(_IDLE_PAUSE_SECONDS)
-        for partition in self._call.machine.partitions_of(self._queue):
-            subscription = partition.subscriptions.get(self._subscription)
-            if partition.number == self._partition and subscription is not None:
-                run = ForeignRun(group.log, self._queue_name, partition, subscription)
-                length = run.length(most, expects_acks=bool(group.backlog_bytes))
-                return _Plan(run, length) if length >= _RUN_MIN else None
-        return None
+    async def _plan(self, most: int) -> int:
+        """Return the size of the next delivery, or 0 for none. It holds until the caller waits for anything."""
+        state = self._state
+        if can_preview(state) and not await self._wait_until_idle():
+            return 0
+        if not self._is_current():
+            return 0
+        if state.throttle is not None:
+            most = min(most, max(state.throttle.room(state.in_flight_messages), 0))
+        size = 0
+        if can_preview(state):
+            size = self._run.length(most, expects_acks=bool(self._call.group.backlog_bytes))
+        elif self._may_guess and state.ready_queue.deliverable:
+            size = min(most, max(self._passed, RUN_MIN))
+        return size if size >= RUN_MIN else 0
 
-    async def _pass(self, session: SessionId, plan: _Plan) -> int:
+    def _is_current(self) -> bool:
+        """Whether the subscription has been neither deleted nor moved since the request arrived."""
+        partitions = self._call.machine.partitions_of(self._queue)
+        return any(each.subscriptions.get(self._subscription) is self._state for each in partitions)
+
+    async def _wait_until_idle(self) -> bool:
+        """Apply rule 2. Returns False if the time is up."""
+        checks = 0
+        while self._has_receives() or (self._call.group.backlog_bytes and checks < _IDLE_CHECKS):
+            if not self._has_time():
+                return False
+            checks += 1
+            await asyncio.sleep(_IDLE_PAUSE_SECONDS)
+        return True
+
+    async def _pass(self, session: SessionId, size: int) -> bool:
+        """Take and settle one delivery. Returns whether it had foreign letters and nothing else."""
         taker = Taker(
             *self._next_command(session),
             queue=self._queue,
             subscription=self._subscription,
-            max_messages=plan.length,
+            max_messages=size,
             visibility_us=_VISIBILITY_MICROS,
             partitions=(self._partition,),
+            prefetch=self._prefetch,
         )
         reply = await self._call.propose(commands.encode_deliver([taker]), Delivered)
         [result] = reply.results
         if not result.deliveries:
-            return 0
+            return False
         [delivery] = result.deliveries
-        foreign, own = self._split(delivery, plan.run)
+        for part in delivery.ranges:
+            await self._run.read(range(part.start, part.stop))
+        foreign, own = self._split(delivery)
         if foreign:
             await self._call.propose(commands.encode_ack(self._next_command(session), foreign))
         if own:
@@ -154,19 +190,20 @@ class _Passing:
         passed = sum(item.stop - item.start for item in foreign)
         self._stats.counts.delivered(self._queue, self._partition, self._subscription, passed)
         self._stats.counts.settled(self._queue, self._partition, self._subscription, passed)
-        return passed
+        self._passed += passed
+        return not own
 
     def _next_command(self, session: SessionId) -> By:
         number = next(self._numbers)
         return By(session, attachment=0, number=number, wanted=number - 1)
 
-    def _split(self, delivery: Delivery, run: ForeignRun) -> tuple[list[Item], list[Item]]:
-        """Return a delivery's foreign letters, and its other messages (rule 3)."""
+    def _split(self, delivery: Delivery) -> tuple[list[Item], list[Item]]:
+        """Return a delivery's foreign letters, and its other messages (rule 4)."""
         foreign: list[Item] = []
         own: list[Item] = []
         item = partial(Item, self._queue, self._partition, self._subscription, delivery.delivery)
         for part in delivery.ranges:
-            for is_foreign, adjacent in groupby(range(part.start, part.stop), run.has):
+            for is_foreign, adjacent in groupby(range(part.start, part.stop), self._run.has):
                 offsets = list(adjacent)
                 items = foreign if is_foreign else own
                 items.append(item(offsets[0], offsets[-1] + 1))
