@@ -10,7 +10,7 @@ Rules:
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -22,7 +22,8 @@ from raftq.client.held import Held, HeldMessages
 from raftq.client.message import BaseMessage
 from raftq.errors import InvalidArgument
 
-_RETURNED_TOGETHER: Final = 500
+_RETURNED_TOGETHER: Final = 100
+"""A crash can repeat this many."""
 _NO_MESSAGE: Final = (0, 1 << 60)
 """A request for this position checks permissions and the feature level, and changes no message."""
 
@@ -109,6 +110,7 @@ class SubscriptionReturn:
     async def run(self, on_progress: Callable[[int, int], None]) -> None:
         """`on_progress` gets the number of offsets searched, and their total. Raises: RaftqError."""
         way = await open_return(self.client, holder=self.holder, queue=self.origin.queue)
+        way = replace(way, is_exclusive=True)
         messages = await HeldMessages.open(self.client, self.holder, only=self.origin.has)
         rows = (await self.client.describe_queue(self.holder)).partitions
         total = sum(row.next_offset - row.first_offset for row in rows)

@@ -59,8 +59,8 @@ class Return:
     """Sends bodies to the target, with the options of `send_many`, and waits for a quorum."""
     shown_id: Callable[[BaseMessage], Awaitable[str | None]]
     """The deduplication id that SQS clients see on a letter, if its copy is to show it."""
-    is_target_chosen: bool = False
-    """Whether the user has named the target. Any subscription may then take the letters of a deleted one."""
+    is_exclusive: bool = False
+    """Whether the letters of a deleted subscription are kept. Otherwise all others get them."""
 
     async def would_keep(self, letters: Sequence[BaseMessage]) -> Kept:
         """Return the letters that `run` would keep, and change nothing."""
@@ -101,7 +101,7 @@ class Return:
             config=self.target.config,
             describe=self.client.describe_queue,
             clock=self.clock,
-            is_queue_chosen=self.is_target_chosen,
+            is_exclusive=self.is_exclusive,
         )
 
     async def _send(

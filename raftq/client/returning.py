@@ -7,7 +7,7 @@ Rules:
 2. A letter that died as a foreign one has no copy in its origin. Its addressee has had its own.
 3. A copy with a key is not marked in a log with `keep_last`. It can supersede a message that another
    subscription still waits for, which would then get neither.
-4. A copy is refused if its subscription is gone, or has a filter that it does not match. A copy for any
+4. A copy is refused if its subscription has a filter that it does not match. A copy for any
    subscription is refused if it matches no filter. Sending it would lose the letter.
 """
 
@@ -59,7 +59,7 @@ class _Audience:
         texts = {name: encode_filter(wanted) for name, wanted in queue.filters.items()}
         self._matcher = Matcher(texts.get(name, "") for name in self.names)
 
-    def judge(self, copy: Copy, *, is_queue_chosen: bool) -> Copy:
+    def judge(self, copy: Copy, *, is_exclusive: bool) -> Copy:
         """Apply rule 4."""
         queue = self._queue.name
         mask = self._matcher.match(copy.headers)
@@ -68,7 +68,7 @@ class _Audience:
             return copy
         if copy.receiver in self.names:
             return copy._replace(refusal=filter_refusal(queue, copy.receiver))
-        if copy.receiver and not is_queue_chosen:
+        if copy.receiver and is_exclusive:
             return copy._replace(refusal=missing_refusal(queue, copy.receiver))
         if not self._queue.filters:
             return copy._replace(receiver=None)
@@ -84,11 +84,11 @@ async def copies_of(
     config: Mapping[str, object],
     describe: Describe,
     clock: Callable[[], int],
-    is_queue_chosen: bool = False,
+    is_exclusive: bool = False,
 ) -> dict[BaseMessage, Copy]:
     """The copies for `queue`, by letter and in order. Letters without one are only removed.
 
-    With `is_queue_chosen`, the letter of a deleted subscription is for any other.
+    The letter of a deleted subscription is for all others, or refused with `is_exclusive`.
 
     Raises: RaftqError.
     """
@@ -116,7 +116,7 @@ async def copies_of(
             copy = Copy(headers, now_us / SECOND_US, subscription)
         else:
             copy = Copy(headers, None, subscription)
-        copies[letter] = audience.judge(copy, is_queue_chosen=is_queue_chosen) if audience else copy
+        copies[letter] = audience.judge(copy, is_exclusive=is_exclusive) if audience else copy
     return copies
 
 

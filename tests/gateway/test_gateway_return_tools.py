@@ -78,14 +78,14 @@ def move(http, **fields):
     return sqs("ListMessageMoveTasks")["Results"][0]
 
 
-def bury(client, types, queue="orders", **options):
+def bury(client, types, queue="orders", key=None, **options):
     """Let one message of each type die in billing."""
     client.create_queue("dead", **options)
     client.create_queue(queue, dead_letter_queue="dead", **options)
     client.subscribe(queue, "billing", filter={"type": ["paid", "refund"]})
     depth = client.describe_queue("dead").depth + len(types)
     bodies = [each.encode() for each in types]
-    client.send_many(queue, bodies, keys=bodies, headers=[{"type": each} for each in types])
+    client.send_many(queue, bodies, keys=key or bodies, headers=[{"type": each} for each in types])
     client.ack(client.receive(queue, max_messages=1000))
     client.nack(client.receive(queue, subscription="billing", max_messages=1000), reject=True)
     until(lambda: client.describe_queue("dead").depth == depth)
@@ -140,13 +140,16 @@ def test_the_command_encrypts_for_a_queue_whose_sqs_attributes_ask_for_it(node, 
     assert body.startswith(MARK)
 
 
-@pytest.mark.parametrize("options", [{}, {"ordering": "key"}])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"ordering": "key"}, {"ordering": "key", "semantics": "sqs", "delivery_limit": 0}],
+)
 def test_a_move_task_gets_past_letters_that_stay_dead(client, http, options):
-    bury(client, ["refund"] * 150 + ["paid"], **options)
+    bury(client, ["refund"] * 150 + ["paid"], key=b"k", **options)
     narrow(client)
     task = move(http)
     assert (task["Status"], task["ApproximateNumberOfMessagesMoved"]) == ("FAILED", 1)
-    assert task["FailureReason"].startswith("LettersNotWanted: left")
+    assert task["FailureReason"].startswith("LettersNotWanted: left 150 letters")
     assert NO_MATCH in http("/ui/queues/dead/move")
     assert NO_MATCH in press(http, "/ui/queues/dead/move/one", partition=0, offset=0)
     assert received(client) == [b"paid"]
@@ -154,15 +157,22 @@ def test_a_move_task_gets_past_letters_that_stay_dead(client, http, options):
     client.create_queue("dead", **options)
 
 
-def test_the_letter_of_a_deleted_subscription_moves_only_to_a_named_destination(client, http):
+def test_a_move_task_says_that_it_could_not_reach_blocked_letters(client, http):
+    bury(client, ["refund"] * 100 + ["paid"], key=b"k", ordering="key")
+    narrow(client)
+    client.subscribe("dead", "audit")
+    assert "stopped the task, which left 100 letters" in move(http)["FailureReason"]
+    assert (client.describe_queue("dead").ready, received(client)) == (101, [])
+
+
+def test_the_letter_of_a_deleted_subscription_moves_to_those_that_match(client, http):
     bury(client, ["paid"])
     client.unsubscribe("orders", "billing")
-    assert "billing of orders no longer exists" in move(http)["FailureReason"]
     client.create_queue("other")
     client.subscribe("other", "refunds", filter={"type": "refund"})
     client.unsubscribe("other", "default")
     assert "no filter of other" in move(http, DestinationArn=ARN + "other")["FailureReason"]
-    assert move(http, DestinationArn=ARN + "orders")["Status"] == "COMPLETED"
+    assert move(http)["Status"] == "COMPLETED"
     assert received(client, "default") == [b"paid"]
 
 
@@ -177,7 +187,7 @@ def test_a_retry_says_that_a_job_stays_dead(node, client, http, monkeypatch, too
     client.nack(client.receive("orders"), reject=True)
     until(lambda: client.describe_queue("dead").depth == 2)
     monkeypatch.setattr("raftq.calls.mending.check_removal", unsubscribe_meanwhile)
-    text = "left 1 job dead: subscription default of orders no longer exists"
+    text = "left 1 job dead: no filter of orders matches"
     if tool == "command":
         assert text in command(node, f"job retry {job_id}").output
     else:

@@ -5,6 +5,7 @@ until their access key is deleted. Its record is a label of the source queue, ch
 compare-and-set, so every gateway can list and cancel it. Each message is published before it is
 acknowledged: a crash can duplicate one, but not lose it. A task that has to leave letters dead moves
 the others, and then fails, because only a failed task has a reason that SQS clients show.
+If those letters block later ones, as in a FIFO queue, it reads the rest from the log and cancels them.
 """
 
 import asyncio
@@ -17,14 +18,16 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raftq.calls.returns import Sent
+from raftq.calls.forwarded import check_removal, return_held
+from raftq.calls.returns import Return, Sent
+from raftq.client.client import AsyncClient
 from raftq.client.message import BaseMessage, Message
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.sqs import subscription_moves
 from raftq.gateway.sqs.call import Json, RequestShape, SqsCall, fetch
 from raftq.gateway.sqs.content import DEAD
 from raftq.gateway.sqs.errors import SqsError, check_range, invalid, translate
-from raftq.gateway.sqs.kept_letters import KeptLetters
+from raftq.gateway.sqs.kept_letters import KeptLetters, read_ready
 from raftq.gateway.sqs.returning import return_between
 from raftq.gateway.sqs.sqs_queue import RESERVED, SqsQueue
 from raftq.security.permissions import User, names_subscription
@@ -40,7 +43,7 @@ _STOPPED: Final = "GatewayStopped"
 _UNWANTED: Final = "LettersNotWanted"
 _RECORD_LENGTH_MAX: Final = 256
 _BLOCKED_SECONDS: Final = 2
-"""A task that holds letters ends after this long without a message, because they may block the rest."""
+"""A task that holds letters stops receiving after this long without a message, because they may block the rest."""
 
 
 class _Task(msgspec.Struct, array_like=True, frozen=True):
@@ -108,13 +111,19 @@ async def _resource(call: SqsCall, name: str, parameter: str = "SourceArn") -> S
 class _Mover:
     """Runs one task."""
 
-    def __init__(self, call: SqsCall, source: SqsQueue, task: _Task, origins: list[str]) -> None:
+    def __init__(
+        self, call: SqsCall, source: SqsQueue, task: _Task, origins: list[str], ends: dict[int, int]
+    ) -> None:
         self._call = call
         self._source = source
         self._task = task
         self._origins = origins
+        self._ends = ends
+        """The end of each partition when the task started. Returned letters can die again at once."""
         self._moved = 0
         self._kept = KeptLetters(call.client, STALE_SECONDS)
+        self._reported_at = self._step_at = time.monotonic()
+        self._moved_before_step = 0
 
     async def run(self) -> None:
         status, reason = "FAILED", _STOPPED
@@ -125,6 +134,8 @@ class _Mover:
                 reason = f"{_UNWANTED}: {self._kept.summary}"
         except (RaftqError, SqsError) as error:
             reason = translate(error).code
+            if self._kept:
+                reason = f"{_UNWANTED}: {reason} stopped the task, which {self._kept.summary}"
         finally:
             await self._kept.requeue()
             with suppress(RaftqError):
@@ -141,22 +152,36 @@ class _Mover:
             if await _store(self._call, source, task):
                 return task.status == "RUNNING"
 
+    @property
+    def _batch_size(self) -> int:
+        """How many letters the next step may take; 0 when the task is done."""
+        left = max(self._task.total - self._moved - len(self._kept), 0)
+        return min(self._task.rate or _BATCH, _BATCH, left)
+
+    async def _begin_step(self) -> bool:
+        """Wait for the rate limit and report the progress. Returns whether the task should go on."""
+        rate = self._task.rate
+        pause = (self._moved - self._moved_before_step) / rate if rate else 0
+        await asyncio.sleep(self._step_at + pause - time.monotonic())
+        if not await self._call.has_valid_key():
+            raise AccessDenied("the access key that started this task was deleted")
+        self._step_at = time.monotonic()
+        self._moved_before_step = self._moved
+        if self._step_at - self._reported_at >= _REPORT_SECONDS:
+            if not await self._report():
+                return False
+            self._reported_at = time.monotonic()
+        return True
+
     async def _move_all(self) -> str:
-        client, task = self._call.client, self._task
-        reported = due = time.monotonic()
-        while (left := task.total - self._moved - len(self._kept)) > 0 and not self._kept.is_full:
-            await asyncio.sleep(due - time.monotonic())
-            if not await self._call.has_valid_key():
-                raise AccessDenied("the access key that started this task was deleted")
-            now = time.monotonic()
-            if now - reported >= _REPORT_SECONDS:
-                if not await self._report():
-                    return "CANCELLED"
-                reported = time.monotonic()
+        client = self._call.client
+        while self._batch_size and not self._kept.is_full:
+            if not await self._begin_step():
+                return "CANCELLED"
             await self._kept.extend_if_due()
             messages = await client.receive(
                 self._source.name,
-                max_messages=min(task.rate or _BATCH, _BATCH, left),
+                max_messages=self._batch_size,
                 wait=_BLOCKED_SECONDS if self._kept else 0,
                 visibility_timeout=STALE_SECONDS,
             )
@@ -168,8 +193,38 @@ class _Mover:
                     raise SqsError("QueuePaused", "Resume the source queue.")
                 await asyncio.sleep(_REPORT_SECONDS)  # Their groups are held by other consumers.
             await self._move(list(messages))
-            due = now + len(messages) / task.rate if task.rate else now
+        # A federation's queues have no filters, so they keep no letters.
+        if self._kept and self._batch_size and isinstance(client, AsyncClient):
+            return await self._move_blocked(client)
         return "COMPLETED"
+
+    async def _move_blocked(self, client: AsyncClient) -> str:
+        """Move the letters that wait behind kept ones."""
+        await self._kept.requeue()
+        await check_removal(client, self._source.name)
+        async for page in read_ready(client, self._source.name, self._ends):
+            letters = [each for each in page if each.message not in self._kept]
+            while size := self._batch_size:
+                if not await self._begin_step():
+                    return "CANCELLED"
+                if not letters:
+                    break
+                for name, group in groupby(
+                    letters[:size], lambda each: self._destination(each.message)
+                ):
+                    way = await self._return_to(name)
+                    self._kept.count(await return_held(client, way, list(group), self._count))
+                del letters[:size]
+        return "COMPLETED"
+
+    def _count(self, sent: Sent) -> None:
+        self._moved += len(sent)
+
+    async def _return_to(self, name: str | None) -> Return:
+        if name is None:
+            raise SqsError("CouldNotDetermineMessageSource", "Give a DestinationArn.")
+        target = await self._call.cache.get(self._call.client, name)
+        return return_between(self._call, source=self._source, target=target)
 
     async def _move(self, messages: list[Message]) -> None:
         client = self._call.client
@@ -177,37 +232,31 @@ class _Mover:
 
         async def remove(sent: Sent) -> None:
             await client.ack(list(sent))
-            self._moved += len(sent)
+            self._count(sent)
             for letter in sent:
                 del unsettled[letter]
 
         try:
             for name, group in groupby(messages, self._destination):
-                if name is None:
-                    raise SqsError("CouldNotDetermineMessageSource", "Give a DestinationArn.")
-                target = await self._call.cache.get(client, name)
-                way = return_between(
-                    self._call,
-                    source=self._source,
-                    target=target,
-                    is_target_chosen=self._task.destination is not None,
-                )
-                self._kept.add(await way.run(list(group), remove))
+                way = await self._return_to(name)
+                self._kept.hold(await way.run(list(group), remove))
         except (RaftqError, SqsError):
             with suppress(RaftqError):
                 await client.nack(list(unsettled), count=False)
             raise
 
-    def _destination(self, message: Message) -> str | None:
+    def _destination(self, message: BaseMessage) -> str | None:
         # Any native sender can write this header, so it counts only for a real source queue.
         origin = str(message.headers.get(DEAD + "queue", ""))
         return self._task.destination or (origin if origin in self._origins else None)
 
 
-async def _run(call: SqsCall, source: SqsQueue, task: _Task, origins: list[str]) -> None:
+async def _run(
+    call: SqsCall, source: SqsQueue, task: _Task, origins: list[str], ends: dict[int, int]
+) -> None:
     opening = call.task_client(source.name) if call.task_client else nullcontext(call.client)
     async with opening as client:
-        await _Mover(dataclasses.replace(call, client=client), source, task, origins).run()
+        await _Mover(dataclasses.replace(call, client=client), source, task, origins, ends).run()
 
 
 def _check_permissions(
@@ -254,16 +303,17 @@ async def start_message_move_task(call: SqsCall, request: _Start) -> Json:
             raise invalid("The destination must be another queue of the same type.")
     if call.user:
         _check_permissions(await call.client.whoami(), source.name, destination, origins)
-    total = (await call.client.describe_queue(source.name)).ready
+    described = await call.client.describe_queue(source.name)
+    ends = {row.partition: row.next_offset for row in described.partitions}
     earlier, now = _tasks(source), time.time()
     number = earlier[0].number + 1 if earlier else 0
-    task = _Task(number, int(now * 1000), int(now), destination, rate, total)
+    task = _Task(number, int(now * 1000), int(now), destination, rate, described.ready)
     if any(each.status in _ACTIVE for each in earlier) or not await _store(call, source, task):
         raise invalid(
             "There is already a task running. Only one active task is allowed for a source queue "
             "arn at a given time."
         )
-    call.spawn(_run(call, source, task, origins))
+    call.spawn(_run(call, source, task, origins, ends))
     return {"TaskHandle": task.handle(source)}
 
 

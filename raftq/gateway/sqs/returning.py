@@ -12,9 +12,7 @@ from raftq.gateway.sqs.publishing import publish_bodies
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 
 
-def return_between(
-    call: SqsCall, *, source: SqsQueue, target: SqsQueue, is_target_chosen: bool = False
-) -> Return:
+def return_between(call: SqsCall, *, source: SqsQueue, target: SqsQueue) -> Return:
     async def shown_id(letter: BaseMessage) -> str | None:
         is_fifo_letter = source.is_fifo and DEAD + "queue" in letter.headers
         return await original_id(call, source, letter) if is_fifo_letter else None
@@ -27,5 +25,4 @@ def return_between(
         clock=lambda: time.time_ns() // 1_000,
         publish=partial(publish_bodies, call.client, target),
         shown_id=shown_id,
-        is_target_chosen=is_target_chosen,
     )
