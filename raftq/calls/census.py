@@ -11,7 +11,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raftq.calls.job_queues import may_have_successes, may_hold_messages
+from raftq.calls.job_queues import lacks_worker, may_have_successes, may_hold_messages
 from raftq.calls.scan import FOREIGN_MAX, JobScan, Leg, legs_of
 from raftq.calls.seen import STATES, SeenJob
 from raftq.calls.successes import SuccessSearch
@@ -113,7 +113,7 @@ class Census:
         self.coverage = {stats.name: Coverage(stats) for stats in in_use}
         self.successes = {
             stats.name: SuccessSearch(scan, stats.name)
-            for stats in sorted(queues, key=lambda stats: stats.unavailable_partitions)
+            for stats in sorted(queues, key=_search_order)
             if may_have_successes(stats)
         }
         self._scan = scan
@@ -197,6 +197,11 @@ class Census:
 def _trouble(stats: QueueStats) -> int:
     own = sum(counts.dead + counts.delayed for counts in stats.subscriptions.values())
     return own + (stats.depth if stats.dead_letter_sources else 0)
+
+
+def _search_order(stats: QueueStats) -> tuple[int, bool]:
+    """Queues with workers come first, because the time may not suffice for all."""
+    return stats.unavailable_partitions, lacks_worker(stats)
 
 
 def _is_urgent(queue: Coverage, leg: Leg) -> bool:

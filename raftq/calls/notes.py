@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raftq.calls.job_logs import call_digest
 from raftq.client.client import BaseClient
 from raftq.client.held import Detail, HeldMessages
 from raftq.client.message import BaseMessage
@@ -67,7 +68,8 @@ class StoredNote(NamedTuple):
 class FailureNote(msgspec.Struct, array_like=True):
     """Where one attempt has failed. A message has a list of these."""
 
-    job_id: str
+    job_digest: str
+    """The id itself would give the log's readers access to the job."""
     error_type: str
     location: str
 
@@ -105,12 +107,12 @@ async def read_failure(
 ) -> FailureNote | None:
     """Return the job's last note, if it was written after `since`. Raises: RaftqError."""
     found = None
-    wanted = job_id.encode(errors="backslashreplace")
+    wanted = call_digest(job_id)
     async for message in _newest_messages(client, log, _FAILURE_MESSAGES_MAX, since=since):
-        if wanted in message.body:
+        if wanted.encode() in message.body:
             with suppress(ValueError, RecursionError):
                 notes = msgspec.json.decode(message.body, type=list[FailureNote])
-                found = next((each for each in reversed(notes) if each.job_id == job_id), found)
+                found = next((each for each in reversed(notes) if each.job_digest == wanted), found)
     return found
 
 

@@ -4,7 +4,7 @@ The workers' notes name the schedules, and lead to their last ticks behind any n
 The newest messages of a queue add the ticks that no note has yet, and those of workers that write none.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta, timezone
@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from raftq.calls.finding import JobFinder
 from raftq.calls.format import is_tick
 from raftq.calls.ids import JobId
+from raftq.calls.job_queues import lacks_worker
 from raftq.calls.log_names import SCHEDULES_LOG, logs_named
 from raftq.calls.notes import (
     HEARTBEAT_SECONDS,
@@ -25,6 +26,7 @@ from raftq.calls.reading import call_in
 from raftq.calls.scan import JobScan
 from raftq.calls.seen import SeenJob, in_own_queue, origin_of
 from raftq.calls.timing import Timing
+from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.held import Detail, HeldMessages
 from raftq.client.ports import SECOND_US
@@ -55,7 +57,7 @@ class LastTick(NamedTuple):
 
 @dataclass(slots=True)
 class SeenSchedule:
-    """A schedule as a tool sees it. In the state `UNKNOWN`, only a tick has told of it."""
+    """A schedule as a tool sees it. In the state `UNKNOWN`, its worker may be one that writes no notes."""
 
     note: ScheduleNote
     state: str
@@ -70,7 +72,7 @@ class SeenSchedule:
 
     @property
     def next_tick(self) -> float | None:
-        """In seconds since 1970; None if it is removed or unknown."""
+        """In seconds since 1970; None if it is removed, or if its times are unknown."""
         timing = self._timing()
         if timing is None or self.state == REMOVED:
             return None
@@ -78,9 +80,8 @@ class SeenSchedule:
 
     def _timing(self) -> Timing | None:
         zone = self.note.timezone
-        with suppress(
-            InvalidArgument, ValueError, OverflowError
-        ):  # This machine may lack the zone.
+        # This machine may lack the zone.
+        with suppress(InvalidArgument, ValueError, OverflowError):
             given = timezone(timedelta(seconds=zone)) if isinstance(zone, int) else zone
             return Timing(self.note.cron, self.note.every, given)
         return None
@@ -129,7 +130,7 @@ class ScheduleSearch:
     def schedules(self) -> list[SeenSchedule]:
         return [self._found[key] for key in sorted(self._found)]
 
-    async def read_notes(self, queues: Collection[str], all_names: Iterable[str]) -> None:
+    async def read_notes(self, queues: Mapping[str, QueueStats], all_names: Iterable[str]) -> None:
         """Add the schedules that workers have noted. The logs are among `all_names`."""
         for log in logs_named(SCHEDULES_LOG, all_names, None):
             if any(logs_named(SCHEDULES_LOG, [log], queue) for queue in queues):
@@ -139,13 +140,16 @@ class ScheduleSearch:
                     self.problems.append(f"the log of schedules cannot be read: {error}")
         await at_most(_REQUESTS_MAX, map(self._read_outcome, self.schedules))
 
-    def _add(self, notes: list[StoredNote], queues: Collection[str], log: str) -> None:
+    def _add(self, notes: list[StoredNote], queues: Mapping[str, QueueStats], log: str) -> None:
         ticks = last_noted_ticks(notes)
         clock = self._client._router.outside.clock  # noqa: SLF001 - the client's own port.
         for schedule in noted_schedules(notes, clock.wall() / SECOND_US):
             queue, _ = key = schedule.note.queue, schedule.note.name
             if queue in queues and logs_named(SCHEDULES_LOG, [log], queue):
                 self._found[key] = schedule
+                # The queue's present worker may send ticks without notes, as after a rollback.
+                if schedule.state == NO_WORKER and not lacks_worker(queues[queue]):
+                    schedule.state = UNKNOWN
                 if tick := ticks.get(key):
                     state = "succeeded" if tick.has_succeeded else "unknown"
                     schedule.last_tick = LastTick(tick.due_at, tick.job_id, state)

@@ -160,6 +160,16 @@ def test_exactly_the_acknowledged_jobs_have_succeeded(shop):
     assert shop.site.visitor.get(f"{paths[0]}&below=x").status == 400
 
 
+def test_a_list_that_another_queue_has_filled_is_not_called_complete(shop):
+    for name in ("older", "younger"):
+        shop.queue = shop.prefix + name
+        shop.admin.create_queue(shop.queue)
+        shop.finish(1)
+    output = shop.run("list", "--state", "succeeded", "-n", "1").output
+    assert re.search(r"older: searched .*; --limit 0", output)
+    assert re.search(r"younger: searched .*; the log holds no older ones", output)
+
+
 def test_a_letter_for_another_subscription_has_not_succeeded(shop):
     shop.admin.create_queue(shop.queue)
     shop.admin.subscribe(shop.queue, "other")
@@ -176,7 +186,10 @@ def test_last_night_is_found_behind_other_jobs_and_a_backlog(shop, monkeypatch):
     cron, last = daily(9, timezone(timedelta(hours=5.5)))
     jobs.task(name="nightly", cron=cron, timezone="Asia/Kolkata", catch_up="12h")(lambda: None)
     jobs.worker(burst=True).run()
+    path = f"/ui/jobs?queue={shop.queue}"
+    assert 'data-live data-refresh-seconds=""' in shop.site.visitor.get(path).text
     shop.finish(12_000)
+    assert 'data-live data-refresh-seconds="20"' in shop.site.visitor.get(path).text
     assert re.search(
         r"nightly \S+ [^(]+\(Asia/Kolkata\) .* 9 h ago succeeded .* in 15 h", shop.overview()
     )
@@ -209,6 +222,11 @@ def test_a_schedule_is_followed_through_deploys(shop):
         assert "None is known yet" in shop.overview()
     until(lambda: "has no worker" in shop.overview())
     assert "no worker that sends it" in shop.run("list").output
+    shop.admin.send(shop.queue, call(1))
+    held = shop.admin.receive(shop.queue, wait=30, visibility_timeout=900)  # As an older worker.
+    assert "unconfirmed" in shop.run("schedules").output
+    assert "no worker" not in shop.overview()
+    shop.admin.ack(held)
     zone = timezone(timedelta(hours=-3))
     cron, last = daily(0.5, zone)
     deploy(cron=cron, timezone=zone).worker(burst=True).run()
@@ -219,6 +237,43 @@ def test_a_schedule_is_followed_through_deploys(shop):
         until(lambda: shop.rows("schedules")[0]["state"] == "removed")
     assert shop.rows("schedules")[0]["next_tick"] is None
     assert shop.rows("schedules", token=shop.user(["receive"], f"{shop.prefix}raftq-*")) == []
+
+
+def test_a_success_after_a_deploy_outlasts_the_queues_record(shop):
+    def run_worker(function, catch_up):
+        jobs = shop.jobs()
+        jobs.task(name="nightly", cron=cron, catch_up=catch_up, backoff="5m")(function)
+        jobs.worker(burst=True).run()
+        return shop.rows("schedules")[0]["last_tick"]
+
+    cron, _ = daily(9)
+    tick = run_worker(lambda: 1 / 0, "12h")
+    assert tick["state"] == "retrying"
+    shop.run("run", tick["job_id"])
+    run_worker(lambda: None, "1h")  # This worker has not sent the tick.
+    shop.admin.delete_queue(shop.queue)
+    assert run_worker(lambda: None, "1h")["state"] == "succeeded"
+
+
+def test_the_page_admits_to_queues_that_it_has_not_searched(shop, monkeypatch):
+    shop.admin.create_queue(shop.queue)
+    shop.finish(1)
+    monkeypatch.setattr("raftq.calls.census._QUEUES_MAX", 0)
+    assert "Succeeded 0" not in shop.overview()
+    assert "Queues that were not searched: 1." in shop.overview()
+
+
+@pytest.mark.parametrize("quota", [{"queues": 2}, {"stored_bytes": "1MB"}])
+def test_notes_take_nothing_from_a_quota(shop, quota):
+    with raftq.Client(shop.site.url, token=shop.token) as tenant:
+        shop.admin.set_quota(tenant.whoami().name, **quota)
+    jobs = shop.jobs()
+    jobs.task(name="nightly", cron=daily(0.5)[0], delivery_limit=1)(lambda: 1 / 0)
+    jobs.worker(burst=True).run()
+    assert shop.queues() == {"default"}
+    shop.admin.create_queue(f"{shop.prefix}raftq-schedules", retain_seconds="7d")
+    jobs.worker(burst=True).run()
+    assert shop.rows("schedules")[0]["next_tick"]
 
 
 def charge(order, city, *rest, note=""):
@@ -234,8 +289,12 @@ def test_a_failed_job_has_its_names_its_next_attempt_and_its_line(shop):
     with working(jobs):
         until(lambda: f"Failed at {location}" in shop.page(job))
     output = shop.run("show", job.id).output
-    assert all(part in output for part in ("  order: 17", "next attempt: due 2", location))
+    assert all(
+        part in output for part in ("  order: 17", "\ndue: 2", "next attempt: in 0:", location)
+    )
     assert __file__ not in job.status().error
+    [note] = shop.admin.receive(f"{shop.prefix}raftq-failures", wait=30)
+    assert job.id.encode() not in note.body  # An id gives access to its job.
     reader = shop.user(["receive"], shop.queue)
     assert shop.rows("show", job.id, token=reader)[0]["error_location"] == ""
     shop.run("run", job.id)
@@ -310,7 +369,8 @@ def test_an_abort_is_only_requested_until_the_job_has_stopped(shop):
         until(lambda: "40 of 100 (40%)" in shop.page(job))
         assert shop.rows("show", job.id)[0]["progress"] == {"done": 40, "of": 100, "cursor": MARKUP}
         shop.run("abort", job.id, token=shop.user(["receive"], f"{shop.prefix}*"), status=1)
-        assert "abort requested, still running" in shop.run("abort", job.id, "--wait", "0").output
+        assert "abort requested, still running" in shop.run("abort", job.id).output
+        assert shop.rows("abort", job.id, "--wait", "0", status=1)[0]["abort_requested"]
         assert "abort requested, still running" in shop.run("show", job.id).output
         assert "Abort requested, still running" in shop.page(job)
         assert "abort requested 40 of" in shop.site.visitor.read(

@@ -25,40 +25,45 @@ def abort(
     ],
     queue: QueueOption = None,
     wait: Annotated[
-        str,
+        str | None,
         typer.Option(
-            "--wait", metavar="DURATION", help="How long to wait for a running job to stop."
+            "--wait",
+            metavar="DURATION",
+            help="Wait this long for the jobs to stop, and exit with 1 if one has not.",
         ),
-    ] = f"{WAIT_SECONDS:g}s",
+    ] = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Stop jobs, whether they wait or run. They end as cancelled, without a retry.
 
-    A job that has not stopped after --wait is reported as still running, and the request stands.
+    A job that has not stopped after a few seconds, or after --wait, is reported as still running, and the request stands.
 
     ```
     raftq job abort default:0:17:9f3c2a71d0b84e65a1c7f02e6b5d4398
     raftq job abort default:0:17:9f3c2a71d0b84e65a1c7f02e6b5d4398 --wait 1m --json
     ```
     """
-    seconds = duration_us(wait, "--wait") / SECOND_US
+    seconds = WAIT_SECONDS if wait is None else duration_us(wait, "--wait") / SECOND_US
 
-    async def abort_one(client: AsyncClient, story: Story) -> None:
+    async def abort_one(client: AsyncClient, story: Story) -> str:
         state = story.state
         if story.seen is not None and state in ABORTABLE:
             await abort_job(client, story.seen, seconds=seconds)
             state = (await find_job(client, story.id, None)).state
         text = _text(story.id, state, servers)
         print_result(as_json, text, id=story.id, state=state, abort_requested=state in ABORTABLE)
+        return state
 
-    async def abort_all(client: AsyncClient) -> None:
+    async def abort_all(client: AsyncClient) -> list[str]:
         """All are found first, so that a wrong id changes nothing."""
         stories = [await find_job(client, text, queue) for text in ids]
         distinct = {story.id: story for story in stories}
-        await together(abort_one(client, story) for story in distinct.values())
+        return await together(abort_one(client, story) for story in distinct.values())
 
-    with_client(servers, abort_all)
+    states = with_client(servers, abort_all)
+    if wait is not None and any(state in ABORTABLE for state in states):
+        raise typer.Exit(1)
 
 
 def _text(job_id: str, state: str, servers: ServerOptions) -> str:

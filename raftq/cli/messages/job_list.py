@@ -88,7 +88,7 @@ def list_jobs(
         print_text("")
         print_schedules(schedules)
     for successes in found.searched:
-        _print_reach(successes, as_json=as_json)
+        _print_reach(successes, found.jobs, as_json=as_json)
     for text in found.warnings:
         print_warning(text, as_json=as_json)
     suggest_task(task, found.seen_tasks, as_json=as_json)
@@ -202,16 +202,19 @@ class _JobList:
             )
 
 
-def _print_reach(found: SuccessList, *, as_json: bool) -> None:
+def _print_reach(found: SuccessList, shown: list[SeenJob], *, as_json: bool) -> None:
     """Say how far back the search went. With JSON, standard output has only jobs."""
     queue = found.search.queue
-    is_complete = found.next_ends is None
+    since, is_complete = found.since, found.next_ends is None
+    # The newer jobs of other queues may have filled the list.
+    if sum(job.place.queue == queue for job in shown) < len(found.jobs):
+        since, is_complete = max(since or 0, shown[-1].enqueued_at), False
     text = f"{queue}: the log holds no finished jobs"
-    if found.since is not None:
+    if since is not None:
         rest = "the log holds no older ones" if is_complete else "--limit 0 searches the whole log"
-        text = f"{queue}: searched the finished jobs enqueued since {iso(found.since)}; {rest}"
+        text = f"{queue}: searched the finished jobs enqueued since {iso(since)}; {rest}"
     if as_json:
-        fields = {"note": text, "queue": queue, "since": found.since, "is_complete": is_complete}
+        fields = {"note": text, "queue": queue, "since": since, "is_complete": is_complete}
         sys.stderr.write(json.dumps(fields) + "\n")
     else:
         print_text(text)

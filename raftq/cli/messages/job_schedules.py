@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from raftq.calls.schedules import NO_WORKER, REMOVED, ScheduleSearch, SeenSchedule
+from raftq.calls.schedules import NO_WORKER, REMOVED, UNKNOWN, ScheduleSearch, SeenSchedule
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import iso, print_json, print_text, print_warning
@@ -48,7 +48,7 @@ async def find_schedules(
     summaries = await client.list_queues()
     takes_ticks = {each.name for each in summaries if each.config.get("dedup_window_us")}
     search = ScheduleSearch(client)
-    await search.read_notes({each.name for each in queues}, [each.name for each in summaries])
+    await search.read_notes({each.name: each for each in queues}, [each.name for each in summaries])
     await search.read_newest_ticks(
         each.name for each in queues if each.published and each.name in takes_ticks
     )
@@ -83,6 +83,8 @@ def _next_text(schedule: SeenSchedule) -> str:
         return "unknown; no note of its worker can be read"
     if schedule.state == NO_WORKER:
         return f"{iso(due_at)}, but no worker that sends it is running"
+    if schedule.state == UNKNOWN:
+        return f"{iso(due_at)}, unconfirmed; no running worker has noted this schedule"
     return iso(due_at)
 
 

@@ -1,6 +1,8 @@
 """`raftq job show`."""
 
+import time
 from dataclasses import asdict
+from datetime import timedelta
 from typing import Annotated, Any, Final
 
 import typer
@@ -73,6 +75,12 @@ def _named_arguments(story: Story) -> dict[str, str]:
     }
 
 
+def _next_attempt_text(due: float | None) -> str:
+    if due is None:
+        return "as soon as a worker takes it"
+    return f"in {timedelta(seconds=max(round(due - time.time()), 0))}"
+
+
 def _print_story(story: Story, situation: Situation) -> None:
     job, record = story.seen, story.record
     fields: dict[str, object] = {
@@ -94,12 +102,9 @@ def _print_story(story: Story, situation: Situation) -> None:
         if 0 < sent_at < job.enqueued_at - _SAME_TIME_SECONDS:
             fields["sent"] = iso(sent_at)
         fields["enqueued"] = iso(job.enqueued_at)
+        fields["due"] = job.due and iso(job.due)
         if job.state == "retrying":
-            fields["next attempt"] = (
-                f"due {iso(job.due)}" if job.due else "as soon as a worker takes it"
-            )
-        else:
-            fields["due"] = job.due and iso(job.due)
+            fields["next attempt"] = _next_attempt_text(job.due)
         fields["failures"] = job.detail.failures
     fields["last error"] = story.error
     fields["failed at"] = situation.location

@@ -25,7 +25,10 @@ _FURTHER_MAX: Final = 500_000
 """The same, on request."""
 _FURTHER_SECONDS: Final = 10.0
 _SCHEDULES_SECONDS: Final = 3.0
-_LIVE_FINISHED_MAX: Final = 25_000
+_QUICK_FINISHED_MAX: Final = 2_000
+_QUICK_QUEUES_MAX: Final = 20
+_SLOW_REFRESH_SECONDS: Final = 20
+"""For a page that has looked for successes in more messages or queues than those."""
 _LIVE_MESSAGES_MAX: Final = 2_000
 """A page that has read more does not refresh itself, which would keep the gateway busy."""
 
@@ -68,11 +71,13 @@ async def overview(visit: Visit, params: Params) -> Context:
     partial_totals = set[str]().union(*partial.values())
     if any(each.unreadable or not each.examined.total() for each in gaps):
         partial_totals.update(STATES)  # Whole tasks may be missing.
-    if any(each.may_have_more_successes for each in tasks):
+    searches = census.successes.values()
+    unsearched = [each for each in searches if not each.examined and not each.is_complete]
+    if unsearched or any(each.may_have_more_successes for each in tasks):
         partial_totals.add("succeeded")
     examined = sum(each.examined.total() for each in census.coverage.values())
-    searches = census.successes.values()
     finished = sum(each.examined for each in searches)
+    is_quick = finished <= _QUICK_FINISHED_MAX and len(searches) <= _QUICK_QUEUES_MAX
     shown_queues = {each.queue for each in tasks} | {name}
     shown_queues.update(each.note.queue for each in schedules if each.state != REMOVED)
     return outcome_of(params) | {
@@ -95,7 +100,9 @@ async def overview(visit: Visit, params: Params) -> Context:
         "without_worker": [
             each.name for each in readable if each.name in shown_queues and lacks_worker(each)
         ],
-        "is_live": examined <= _LIVE_MESSAGES_MAX and finished <= _LIVE_FINISHED_MAX,
+        "is_live": examined <= _LIVE_MESSAGES_MAX and not looks_further,
+        "refresh_seconds": "" if is_quick else _SLOW_REFRESH_SECONDS,
+        "unsearched_count": len(unsearched),
     }
 
 
@@ -114,14 +121,14 @@ async def _schedules(
     visit: Visit, readable: list[QueueStats], census: Census, all_stats: list[QueueStats] | None
 ) -> ScheduleSearch:
     search = ScheduleSearch(visit.client)
-    names = {each.name for each in readable}
+    queues = {each.name: each for each in readable}
     with_jobs = {queue for queue, _ in census.tasks}
     with_jobs.update(each.queue for each in census.successes.values() if each.seen_tasks)
     try:
         async with asyncio.timeout(_SCHEDULES_SECONDS):
             everything = all_stats or await visit.client.list_queues()
-            await search.read_notes(names, [each.name for each in everything])
-            await search.read_newest_ticks(sorted(with_jobs & names))
+            await search.read_notes(queues, [each.name for each in everything])
+            await search.read_newest_ticks(sorted(with_jobs & queues.keys()))
     except (TimeoutError, RaftqError):
         search.problems.append("not all schedules were read in time; try `raftq job schedules`")
     return search

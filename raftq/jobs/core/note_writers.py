@@ -2,9 +2,10 @@
 
 Rules:
 1. No job and no tick waits for a note, or fails with one. A worker may lack the grants for the logs.
-2. A log is created by the first note that needs it.
+2. A log is created by the first note that needs it, or by `show_prefix`.
 3. Nothing about an encrypted queue is written to a log that is not encrypted.
 4. A job that succeeds causes no write. Failures and ticks that follow each other closely share one.
+5. A user with a quota creates no log. Notes would take the room of its own queues and jobs.
 """
 
 import asyncio
@@ -20,7 +21,8 @@ import msgspec
 
 from raftq.calls.format import MalformedTask, call_id_at, decode
 from raftq.calls.ids import JobId
-from raftq.calls.log_names import FAILURES_LOG, SCHEDULES_LOG
+from raftq.calls.job_logs import call_digest, labeled_prefix
+from raftq.calls.log_names import APPLICATION_LOGS, FAILURES_LOG, SCHEDULES_LOG
 from raftq.calls.notes import (
     HEARTBEAT_SECONDS,
     FailureNote,
@@ -31,14 +33,26 @@ from raftq.calls.notes import (
     last_noted_ticks,
     read_worker_notes,
 )
+from raftq.calls.seen import job_id_of
 from raftq.client import tracing
 from raftq.client.borrowed_keys import borrow_key
 from raftq.client.client import BaseClient
+from raftq.client.looking import may_exist
 from raftq.client.message import BaseMessage
+from raftq.client.own_quota import may_have_storage_quota
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import Receipt
-from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
+from raftq.client.stored import read_stored
+from raftq.errors import (
+    AccessDenied,
+    ConnectionFailed,
+    InvalidArgument,
+    QueueNotFound,
+    RaftqError,
+    Throttled,
+)
+from raftq.jobs.core.log_access import is_granted
 from raftq.jobs.core.queues import provide_queue
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.core.workload import TaskSchedule
@@ -57,6 +71,7 @@ _FAILURES_MAX: Final = 1_000
 _FAILURE_PAUSE_SECONDS: Final = 0.25
 _TICK_PAUSE_SECONDS: Final = 10.0
 _CLOSE_SECONDS: Final = 2.0
+_START_SECONDS: Final = 5.0
 
 
 class _NoteLog:
@@ -87,7 +102,8 @@ class _NoteLog:
             yield
         except RaftqError as error:
             self._checked_id = None
-            if error.retriable or isinstance(error, QueueNotFound):
+            is_passing = error.retriable and not isinstance(error, Throttled)
+            if is_passing or isinstance(error, QueueNotFound):
                 return
             if self._refused_at is None:
                 log.info(
@@ -103,6 +119,16 @@ class _NoteLog:
         if not user.may("send", self.name):
             raise AccessDenied(f"user {user.name!r} lacks the permission send on that log")
 
+    async def _check_quota(self) -> None:
+        """Raises: RaftqError, also if the log is missing and rule 5 forbids its creation."""
+        if await may_exist(self._client, self.name):
+            return
+        if await may_have_storage_quota(self._client):
+            raise InvalidArgument(
+                "a new log could use up this user's quota; an administrator can create it, "
+                "as docs/reference/job-views.md shows"
+            )
+
     async def provide(self) -> None:
         """Apply rules 2 and 3. Raises: RaftqError."""
         if self._checked_id is not None:
@@ -110,6 +136,7 @@ class _NoteLog:
                 if (await self._client.get_queue(self.name)).id == self._checked_id:
                     return
         await self.check_grant()
+        await self._check_quota()
         queues = [await self._client.get_queue(name) for name in self.queues]
         has_encrypted_queue = any(queue.config.get("encrypted") for queue in queues)
         results = self._settings.new_results_log(has_encrypted_queue=has_encrypted_queue)
@@ -127,6 +154,30 @@ class _NoteLog:
         self._producer = self._client.producer(self.name)
         await self._producer.open()
         self._checked_id = found.id
+
+    async def show_prefix(self) -> None:
+        """Create the log if no label and no other log tells tools the application's prefix.
+
+        They would otherwise write an abort to a log that no worker reads. Adding a label instead
+        would make the `create_queue` of another program fail.
+        """
+        with self.ignoring_errors(), suppress(TimeoutError):
+            async with asyncio.timeout(_START_SECONDS):
+                is_needed = not await self._is_prefix_known()
+                if is_needed and await is_granted(self._client, "manage", self.name):
+                    await self.provide()
+
+    async def _is_prefix_known(self) -> bool:
+        prefix = self._settings.queue_prefix
+        if not prefix:
+            return True
+        queues = [await self._client.get_queue(name) for name in self.queues]
+        if all(labeled_prefix(queue) is not None for queue in queues):
+            return True
+        for name in APPLICATION_LOGS:
+            if await may_exist(self._client, prefix + name):
+                return True
+        return False
 
     def _lenders(self) -> list[str]:
         """A log without a key of its own takes that of the log of results, or else of the queues."""
@@ -241,6 +292,21 @@ class _ScheduleWriter:
                 ticks = last_noted_ticks(await read_worker_notes(self._client, self._log.name))
                 for note in self._schedules:
                     note.last_tick = note.last_tick or ticks.get((note.queue, note.name))
+                for note in self._schedules:
+                    if user.may("receive", note.queue):
+                        await self._follow_last_tick(note)
+
+    async def _follow_last_tick(self, note: ScheduleNote) -> None:
+        """Take over a tick whose sender has stopped before it could note a success. Raises: RaftqError."""
+        tick = note.last_tick
+        if tick is None or tick.has_succeeded:
+            return
+        job_id = JobId.parse(tick.job_id)
+        stored = await read_stored(
+            self._client, note.queue, partition=job_id.partition, offset=job_id.offset
+        )
+        if stored is not None and job_id_of(stored.message) == job_id and note.last_tick is tick:
+            self._unfinished[note.name] = stored.receipt
 
     async def _write(self, *, has_stopped: bool = False) -> None:
         if self._log.is_refused:
@@ -298,6 +364,7 @@ class NoteWriters:
         failures_log = _NoteLog(client, settings, FAILURES_LOG, consumed)
         schedules_log = _NoteLog(client, settings, SCHEDULES_LOG, used)
         self._logs = failures_log, schedules_log
+        self.show_prefix = failures_log.show_prefix
         self._failures = _FailureWriter(failures_log)
         self._schedules = _ScheduleWriter(client, schedules_log, schedules)
         self._tasks = [
@@ -308,8 +375,8 @@ class NoteWriters:
     def job_ended(self, message: BaseMessage, ending: JobEnding) -> None:
         if ending.failure and ending.location:
             with suppress(MalformedTask):
-                job_id = escape(str(JobId.of(decode(message.body), message)))
-                self._failures.add(FailureNote(job_id, error_type(ending.failure), ending.location))
+                digest = call_digest(str(JobId.of(decode(message.body), message)))
+                self._failures.add(FailureNote(digest, error_type(ending.failure), ending.location))
 
     async def close(self, seconds: float) -> None:
         """Write what is pending. An outage holds up the worker's stop only briefly."""

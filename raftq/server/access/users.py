@@ -72,8 +72,11 @@ class UserOperations:
         return call.request.principal
 
     @serves(ops.WHOAMI)
-    async def _whoami(self, call: ServerCall, _fields: ops.Empty) -> ops.UserRow:
-        return _user_map(call.request.principal)
+    async def _whoami(self, call: ServerCall, _fields: ops.Empty) -> ops.CallerRow:
+        user = call.request.principal
+        quota = self._policy.directory.quotas.get(f"user:{user.name}")
+        has_storage_quota = quota is not None and bool(quota.queues or quota.stored_bytes)
+        return {**_user_map(user), "has_storage_quota": has_storage_quota}
 
     @serves(ops.CREATE_USER)
     async def _create_user(self, call: ServerCall, fields: ops.CreateUser) -> ops.UserRow:

@@ -33,7 +33,13 @@ class UserRow(TypedDict):
     grants: list[Annotated[list[str], "permission, queues"]]
 
 
-WHOAMI = Operation("whoami", Empty, UserRow, "authenticated")
+class CallerRow(UserRow):
+    """The caller. `has_storage_quota` is whether a quota limits its queues or its stored bytes."""
+
+    has_storage_quota: NotRequired[bool]
+
+
+WHOAMI = Operation("whoami", Empty, CallerRow, "authenticated")
 """The caller."""
 
 

@@ -49,6 +49,12 @@ function replace(old, fresh) {
   [...fresh.querySelectorAll("a")].find((link) => link.href === focused)?.focus({ preventScroll: true });
 }
 
+// A page that is costly to compute asks for a longer pause.
+function schedulePoll() {
+  const seconds = document.querySelector("[data-refresh-seconds]")?.dataset.refreshSeconds;
+  setTimeout(poll, seconds ? 1000 * seconds : REFRESH_MS);
+}
+
 async function poll() {
   const slow = setTimeout(() => stale.hidden && showStale("the gateway is slow to respond."), STALE_MS - REFRESH_MS);
   try {
@@ -57,7 +63,7 @@ async function poll() {
     showStale(error instanceof TypeError || error instanceof DOMException ? "the gateway does not respond." : error.message);
   }
   clearTimeout(slow);
-  setTimeout(poll, REFRESH_MS);
+  schedulePoll();
 }
 
 // An error page makes way as soon as its address works again.
@@ -114,6 +120,6 @@ if (document.querySelector("[data-retry]")) setTimeout(retry, REFRESH_MS);
 // The address of a refused form may not be a page.
 if (document.querySelector("[data-live]") && !("refused" in document.body.dataset)) {
   pause.hidden = false;
-  setTimeout(poll, REFRESH_MS);
+  schedulePoll();
   updateCharts();
 }
