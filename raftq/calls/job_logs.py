@@ -31,8 +31,6 @@ from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueN
 
 APPLICATION_LABEL: Final = "raftq-jobs"
 """The label of a queue that `Jobs` has created. Its value is the `queue_prefix`."""
-PREFIX_LABEL: Final = "raftq-prefix"
-"""A worker gives this label to its other queues, so that tools find the application's logs."""
 
 _RETAIN_SECONDS: Final = 7 * 86_400
 _HELD_STATES: Final = frozenset({"ready", "delayed", "in_flight", "dead"})
@@ -105,7 +103,6 @@ class JobLog(Generic[Record]):
         return found
 
     async def _create(self, queue: QueueSummary) -> QueueSummary:
-        is_encrypted = self._application.is_encrypted or bool(queue.config.get("encrypted"))
         try:
             return await self.client.create_queue(
                 self.name,
@@ -113,17 +110,24 @@ class JobLog(Generic[Record]):
                 keep_last=1,
                 forget_keys=True,
                 retain_seconds=_RETAIN_SECONDS,
-                encrypted=is_encrypted,
+                encrypted=self._needs_encryption(queue),
                 exist_ok=True,
             )
         except AccessDenied as error:
-            flags = "--index-keys --keep-last 1 --forget-keys --retain-seconds 7d"
-            if is_encrypted:
-                flags += " --encrypted"
-            raise AccessDenied(
-                f"the log {self.name!r} does not exist, and this user may not create it; an "
-                f"administrator can run `raftq queue create {shlex.quote(self.name)} {flags}`"
-            ) from error
+            raise self.creation_denied(queue) from error
+
+    def _needs_encryption(self, queue: QueueSummary) -> bool:
+        return self._application.is_encrypted or bool(queue.config.get("encrypted"))
+
+    def creation_denied(self, queue: QueueSummary) -> AccessDenied:
+        """Return the error for a user who needs the log for this queue, and may not create it."""
+        flags = "--index-keys --keep-last 1 --forget-keys --retain-seconds 7d"
+        if self._needs_encryption(queue):
+            flags += " --encrypted"
+        return AccessDenied(
+            f"the log {self.name!r} does not exist, and this user may not create it; an "
+            f"administrator can run `raftq queue create {shlex.quote(self.name)} {flags}`"
+        )
 
     async def read(self, place: Place) -> tuple[Record | None, int | None]:
         """Return the record at a position, which may be another job's, and its version."""
@@ -185,8 +189,7 @@ def call_digest(text: str) -> str:
 
 
 def labeled_prefix(queue: QueueSummary) -> str | None:
-    labels = queue.options.get("labels", {})
-    return labels.get(PREFIX_LABEL, labels.get(APPLICATION_LABEL))
+    return queue.options.get("labels", {}).get(APPLICATION_LABEL)
 
 
 async def find_application(client: BaseClient[Any], queue: str) -> Application:

@@ -135,6 +135,7 @@ class JobHandler(SupervisedHandler):
         addresses = client._router.url_addresses  # noqa: SLF001
         self._check_blocking = partial(refuse_deadlock, addresses)
         self._notes = NoteWriters(client, settings, work.queue_names, work.schedules)
+        await self._notes.show_prefix()
 
     async def close(self, seconds: float) -> None:
         if self._notes is not None:

@@ -25,21 +25,23 @@ async def sleep_function():
 
 
 @pytest.mark.parametrize("options", [{}, {"results": True}])
-def test_a_running_task_is_cancelled(configured, cluster, prefix, monkeypatch, options):
+def test_a_running_task_is_cancelled(configured, cluster, client, prefix, monkeypatch, options):
     monkeypatch.setattr(declared, "_validated", dict(declared._validated))
     sleep = base.task()(sleep_function)
 
     async def abort(result_id):
-        async with raftq.AsyncClient(cluster.url) as client:
-            story = await JobFinder(client).by_call_id(result_id, f"{prefix}default")
-            return await abort_job(client, story.seen, seconds=60)
+        async with raftq.AsyncClient(cluster.url) as tool:
+            story = await JobFinder(tool).by_call_id(result_id, f"{prefix}default")
+            return await abort_job(tool, story.seen, seconds=60)
 
+    client.create_queue(f"{prefix}default")
     with configured(**options):
         result = sleep.enqueue()
         with working():
             assert calls.get(timeout=60) == "started"
             assert asyncio.run(abort(result.id)) == "cancelled"
             assert calls.get_nowait() == "cancelled"
+        client.create_queue(f"{prefix}default")  # The worker has left its options alone.
         if options:
             result.refresh()
             assert result.status == "FAILED"

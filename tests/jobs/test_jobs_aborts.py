@@ -148,6 +148,19 @@ def test_a_prefetched_job_is_cancelled_and_its_key_goes_on(jobs):
     assert runs == [0, 2, 3]
 
 
+def test_a_busy_worker_cancels_a_job_that_it_prefetches_after_the_abort(jobs, client, prefix):
+    task = jobs.task(name="task")(report_for_ever)
+    aborted = task.enqueue()
+    [message] = client.receive(prefix + "default", wait=20)
+    assert not aborted.abort(timeout=0)
+    busy = task.enqueue()
+    with working(jobs, concurrency=1, prefetch=10):
+        until(busy.progress)
+        message.nack(count=False)
+        assert_cancelled(aborted)
+        assert busy.abort(timeout=60)
+
+
 def test_a_job_that_has_outlived_its_expiry_is_cancelled(jobs, cluster):
     job = jobs.task(name="task", expires="10m")(report_for_ever).enqueue()
     with working(jobs, visibility_timeout="1h"):

@@ -166,8 +166,15 @@ def test_a_task_resumes_and_is_aborted_on_the_loop_of_an_embedded_node(tmp_path)
     asyncio.run(main())
 
 
-def test_a_worker_runs_without_the_grants_and_uses_them_once_it_has_them(tmp_path, monkeypatch):
+def audit_trail(admin):
+    return "\n".join(message.body.decode() for message in admin.reader("__audit", follow=False))
+
+
+def test_a_worker_runs_without_the_grants_and_uses_them_once_it_has_them(
+    tmp_path, monkeypatch, caplog
+):
     monkeypatch.setattr("raftq.jobs.core.abort_watch._GRANTS_SECONDS", 0.1)
+    monkeypatch.setattr("raftq.jobs.core.log_access._GRANT_SECONDS", 0.1)
     password = "a-long-password"
     nodes = Processes(1, data=tmp_path, tls=True, admin_password=password)
     found = []
@@ -197,9 +204,13 @@ def test_a_worker_runs_without_the_grants_and_uses_them_once_it_has_them(tmp_pat
                 until(lambda: found == [None, None])
                 assert not endless.abort(timeout=0.3)
                 assert endless.progress() is None
-                admin.create_queue("raftq-progress", index_keys=True, keep_last=1)
                 admin.grant("worker", ["send", "receive"], queues="raftq-progress")
+                until(lambda: "raftq queue create raftq-progress" in caplog.text)
+                admin.create_queue("raftq-progress", index_keys=True, keep_last=1)
                 until(endless.progress)
+                admin.create_queue("last-change")
+                trail = until(lambda: audit_trail(admin), holds=lambda text: "last-change" in text)
+                assert "denied" not in trail
                 # The worker may not cancel the job, so the aborter does.
                 admin.grant("worker", ["receive"], queues="raftq-aborts")
                 assert endless.abort(timeout=60)

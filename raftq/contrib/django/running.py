@@ -110,6 +110,7 @@ class TaskHandler(SupervisedHandler):
             self._results = ResultLog(client, TaskQueues(client, settings, settings.new_queue))
         if self.work is not None and isinstance(client, BaseClient):
             self._notes = NoteWriters(client, settings, self.work.queue_names, self.work.schedules)
+            await self._notes.show_prefix()
             self.monitor = ApplicationMonitor(client, settings, self.work.queue_names)
 
     async def close(self, seconds: float) -> None:

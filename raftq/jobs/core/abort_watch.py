@@ -114,7 +114,7 @@ class AbortWatch:
                     return False
             await asyncio.sleep(_LOOK_SECONDS)
 
-    async def sweep(self) -> None:
+    async def sweep(self, on_abort: Callable[[], None]) -> None:
         """Apply rule 3."""
         pauses = _SWEEP_SECONDS.pauses()
         while True:
@@ -124,6 +124,7 @@ class AbortWatch:
                 pauses = _SWEEP_SECONDS.pauses()
                 await asyncio.sleep(next(pauses))  # The job's own worker is usually done by then.
             self._has_news.clear()
+            on_abort()  # This worker may have prefetched a job since its abort.
             for job in reversed(list(self._pending.values())):
                 if await self.finish(job) and self._pending.get(job.place) == job:
                     del self._pending[job.place]

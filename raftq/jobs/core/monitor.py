@@ -1,17 +1,14 @@
 """Gives a worker its application's aborts and progress."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from typing import Any
 
 from raftq.calls.aborts import abort_log
-from raftq.calls.job_logs import PREFIX_LABEL, Application, JobRef, labeled_prefix
+from raftq.calls.job_logs import Application, JobRef
 from raftq.calls.progress import progress_log
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
-from raftq.errors import RaftqError
 from raftq.jobs.core.abort_watch import AbortWatch
-from raftq.jobs.core.log_access import is_granted
 from raftq.jobs.core.log_tail import Renewal
 from raftq.jobs.core.progress_store import AttemptProgress, CheckedLog
 from raftq.jobs.core.settings import Settings
@@ -33,13 +30,11 @@ class ApplicationMonitor:
         application = application_with(settings)
         aborts = abort_log(client, application)
         progress = progress_log(client, application)
-        self._client = client
-        self._prefix = application.prefix
-        self._queues = queues
         self._aborts = AbortWatch(aborts, queues)
         self._abort_renewal = Renewal(aborts, queues)
         self._progress = CheckedLog(progress)
         self._progress_renewal = Renewal(progress, queues)
+        self.wait_until_ready = self._aborts.wait_until_ready
         self.is_aborted = self._aborts.is_aborted
         self.look_up = self._aborts.look_up
 
@@ -47,23 +42,11 @@ class ApplicationMonitor:
         await together(
             [
                 self._aborts.follow(on_abort),
-                self._aborts.sweep(),
+                self._aborts.sweep(on_abort),
                 self._abort_renewal.run(),
                 self._progress_renewal.run(),
             ]
         )
-
-    async def wait_until_ready(self) -> None:
-        for name in self._queues:
-            with suppress(RaftqError):
-                await self._label(name)
-        await self._aborts.wait_until_ready()
-
-    async def _label(self, name: str) -> None:
-        """Tell tools the prefix. They would otherwise write an abort to a log that no worker reads."""
-        labeled = labeled_prefix(await self._client.get_queue(name)) or ""
-        if labeled != self._prefix and await is_granted(self._client, "manage", name):
-            await self._client.update_labels(name, {PREFIX_LABEL: self._prefix})
 
     async def cancel(self, message: BaseMessage) -> None:
         await self._aborts.finish(_job_in(message))

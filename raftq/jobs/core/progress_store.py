@@ -15,9 +15,11 @@ from collections.abc import Awaitable, Callable
 
 from raftq.calls.job_logs import JobRef
 from raftq.calls.progress import ProgressLog, ProgressRecord
+from raftq.calls.seen import Place
+from raftq.client.looking import may_exist
 from raftq.client.results import QueueSummary
 from raftq.errors import Conflict, InvalidArgument, QueueNotFound, RaftqError
-from raftq.jobs.core.log_access import warn_of_problem
+from raftq.jobs.core.log_access import Grant, warn_of_problem
 from raftq.worker.control import Report
 
 
@@ -26,15 +28,22 @@ class CheckedLog:
 
     def __init__(self, log: ProgressLog) -> None:
         self.name = log.name
-        self.read = log.read
         self._log = log
+        self._receive = Grant(log.client, "receive", log.name)
+        self._send = Grant(log.client, "send", log.name)
+        self._manage = Grant(log.client, "manage", log.name)
         self._checked: dict[str, QueueSummary] = {}
 
     @property
     def is_used(self) -> bool:
         return bool(self._checked)
 
+    async def read(self, place: Place) -> tuple[ProgressRecord | None, int | None]:
+        await self._receive.require()
+        return await self._log.read(place)
+
     async def write(self, record: ProgressRecord, version: int | None) -> int | None:
+        await self._send.require()
         queue = record.job.place.queue
         try:
             return await self._log.write(await self._provide(queue), record, version=version)
@@ -45,6 +54,9 @@ class CheckedLog:
     async def _provide(self, name: str) -> QueueSummary:
         if name not in self._checked:
             queue = await self._log.client.get_queue(name)
+            may_create = await self._manage.is_given()
+            if not may_create and not await may_exist(self._log.client, self.name):
+                raise self._log.creation_denied(queue)
             found = await self._log.provide(queue)
             if queue.config.get("encrypted") and not found.config.get("encrypted"):
                 raise InvalidArgument(
