@@ -31,7 +31,7 @@ BEGAN: Final = "began"
 ENDED: Final = "ended"
 """The replay ends here. It concerns no partition."""
 FILTER: Final = "filter"
-"""The subscription has the filter in `reason`, which is "" for none. It concerns no offset."""
+"""From here on, the subscription has the filter in `reason` in this partition; "" is none. It concerns no offset."""
 
 MARKERS: Final = frozenset((BEGAN, ENDED))
 KINDS: Final = frozenset((WAITING, BACKLOG, HELD, REMOVED, DEPARTED, FILTER))
@@ -60,12 +60,13 @@ def opening(replay: Replay[QueueMachine]) -> Iterator[LogEvent]:
 def with_waits(replay: Replay[QueueMachine], events: Iterable[LogEvent]) -> Iterator[LogEvent]:
     """Like `with_due_times`, with the added events. `events` must have been made `for_waits`."""
     machine = replay.machine
-    known_filters: set[tuple[int, str, str]] = set()
+    latest_filters: dict[tuple[int, int, int, str], str] = {}
 
     def new_filter(event: LogEvent, partition: PartitionState, name: str) -> Iterator[LogEvent]:
         text = partition.subscriptions[name].filter
-        if (event.queue, name, text) not in known_filters:
-            known_filters.add((event.queue, name, text))
+        key = (event.queue, event.partition, partition.last_move, name)
+        if latest_filters.get(key) != text:
+            latest_filters[key] = text
             yield event._replace(event=FILTER, subscription=name, reason=text, count=0)
 
     for event in with_due_times(machine, events):

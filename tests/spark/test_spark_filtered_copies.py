@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import nullcontext
+from datetime import UTC, datetime
 
 import pytest
 
@@ -16,6 +17,7 @@ from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.spark import tasks as spark_tasks
+from raftq.spark.analysis.history import read_history
 from raftq.spark.connection import Connection
 from raftq.spark.pipeline.mirror_audit import MirrorReport, audit_mirror
 from raftq.spark.pipeline.replay import replay
@@ -101,6 +103,29 @@ def test_played_consumers_keep_their_filters(cluster, spark):
     figures = [(one.messages, one.replayed.attempts, one.assumed) for one in report.subscriptions]
     assert figures == [(3, 3, 0), (3, 3, 0)]
     assert client.describe_queue(f"copy-{name}").filters == FILTERS
+
+
+@pytest.mark.soak
+def test_a_history_has_only_the_filters_of_its_span(cluster, spark):
+    client = cluster.client
+    name = cluster.queue(partitions=1)
+    add_filters(client, name)
+    for wanted in {"n": 2}, FILTERS["billing"]:
+        cluster.fill(name, range(10))
+        consume(client, name, "billing")
+        client.update_subscription(name, "billing", filter=wanted)
+    since = datetime.now(UTC)
+    cluster.fill(name, range(10))
+    client.update_subscription(name, "shipping", filter={"n": 3})
+    cluster.fill(name, range(10))
+    consume(client, name, "shipping")
+    with read_history(spark, cluster.data, queues=[name], since=since) as history:
+        found = sorted((row.subscription, row["filter"]) for row in history.filters.collect())
+    assert found == [
+        ("billing", '{"n":[1,4,7]}'),
+        ("shipping", '{"n":[3]}'),
+        ("shipping", '{"n":[4,5]}'),
+    ]
 
 
 @pytest.mark.soak

@@ -43,7 +43,7 @@ def _no_jvm(monkeypatch):
 
 
 async def fill(client, retain):
-    """`idle` has no consumer, and wants nothing. The partition moves halfway."""
+    """`idle` has no consumer, and wants nothing. The partition moves halfway, and a filter may change at the end."""
     await client.create_queue("orders", partitions=1, retain=retain)
     for name, pattern in ("billing", "*.paid"), ("shipping", "#.shipped"), ("idle", "refund.#"):
         await client.subscribe("orders", name, filter={"type": pattern})
@@ -62,6 +62,8 @@ async def fill(client, retain):
             [group] = await groups_of(client, "orders")
             await move(client, "orders", group=3 - group)
     await client.send("orders", LAST, headers={"type": "order.paid"})
+    if retain == "log":  # The other run keeps logs of level 7 tested.
+        await client.update_subscription("orders", "billing", filter={"type": "noise"})
 
 
 def has_forgotten_ranges(world):

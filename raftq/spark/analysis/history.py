@@ -14,13 +14,13 @@ from typing import Final, NamedTuple, Self
 
 import pyarrow as pa
 from pyspark import StorageLevel
-from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as sql
 
 from raftq.errors import Corrupted
 from raftq.past.events import HELD, KINDS
 from raftq.past.waits import BEGAN, FILTER
-from raftq.queue.journal import DEPARTED
+from raftq.queue.journal import DEPARTED, WAITING
 from raftq.spark.analysis import excerpts, outlines, pairing, scans, shards
 from raftq.spark.analysis.datasets import dataset_of_rows
 from raftq.spark.analysis.excerpts import Excerpt
@@ -71,9 +71,9 @@ class History:
     - `is_first`: the message has had no attempt before. `is_retry`: it has had one that failed.
     """
     filters: DataFrame
-    """The filter of each subscription that had messages: queue_name, subscription and filter.
+    """The filter of each subscription that had messages in the span: queue_name, subscription and filter.
 
-    `filter` is JSON text, or "" for none. A name has several rows if it was subscribed again with another.
+    `filter` is JSON text, or "" for none. A name has several rows if its filter changed in the span.
     """
     gaps: list[str]
     """What the source lacks. It is empty unless gaps were allowed."""
@@ -178,7 +178,7 @@ def read_history(
             earlier_attempts=attempts.where(_is_before("delivered_at", start)),
             waiting=periods.where(sql.isnull("delivered_at")).select(*_WAITING),
             periods=periods,
-            filters=_filters(read.before(span.until).ranges),
+            filters=_filters(read.before(span.until).ranges, start),
             gaps=gaps,
             since=scans.moment(min(max(summary.first_time, start), last_time)),
             until=scans.moment(last_time),
@@ -187,8 +187,15 @@ def read_history(
         )
 
 
-def _filters(ranges: DataFrame) -> DataFrame:
-    notes = ranges.where(sql.col("event") == FILTER)
+def _filters(ranges: DataFrame, start: int) -> DataFrame:
+    """Leave out the filters that were replaced before their first use from `start` on."""
+    key = ["queue_name", "queue", "partition", "subscription"]
+    is_use = sql.col("event").isin(WAITING, "delivered", HELD) & ~_is_before("log_time", start)
+    first_uses = ranges.where(is_use).groupBy(*key).agg(sql.min("log_time").alias("first_use"))
+    replaced_at = sql.lead("log_time").over(Window.partitionBy(*key).orderBy("log_time"))
+    notes = ranges.where(sql.col("event") == FILTER).withColumn("replaced_at", replaced_at)
+    is_used = sql.isnull("replaced_at") | (sql.col("replaced_at") > sql.col("first_use"))
+    notes = notes.join(first_uses, key).where(is_used)
     return notes.select("queue_name", "subscription", sql.col("reason").alias("filter")).distinct()
 
 
