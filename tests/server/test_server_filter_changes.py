@@ -359,3 +359,32 @@ def test_a_group_that_is_recovered_from_before_a_change_gets_it_again():
                 world.recover(*names, [group])
         world.until(lambda: encode_filter(wanting("a")) in filters(world))
         world.until(lambda: specs(world) == before, 60)
+
+
+def test_a_consumer_outlasts_an_election_while_it_asks_for_the_new_filter(world, monkeypatch):
+    changed_filter = client_module.changed_filter
+    isolated = []
+
+    def without_a_leader(*arguments):
+        if not isolated:
+            isolated.extend(world.nodes)
+            for name in isolated:
+                world.isolate(name)
+            asyncio.get_running_loop().call_later(3, world.fabric.heal)
+        return changed_filter(*arguments)
+
+    async def scenario(client):
+        await create_topic(client, partitions=1)
+        async with client.consumer("q", subscription="billing", filter=wanting("a")) as consumer:
+            await send(client, "a")
+            assert await take(consumer, 1) == "a"
+            await change(client, "b")
+            await send(client, "b")
+            async with asyncio.timeout(20):  # This is less than the visibility timeout.
+                message = await anext(consumer)
+            assert (message.body, message.failures) == (b"b", 0)
+            await message.ack()
+
+    monkeypatch.setattr(client_module, "changed_filter", without_a_leader)
+    world.carry_out(scenario)
+    assert isolated

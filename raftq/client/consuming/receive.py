@@ -557,15 +557,26 @@ class Receiver(Generic[AnyMessage]):
         for reason, items in unread.items():
             requeue(self._sessions, {target: items}, reason)
         if self.expected_filter:
-            try:
-                await self.expected_filter.check(found, self._router.allow(GROUP_RETRY_SECONDS))
-            except (RaftqError, asyncio.CancelledError):
-                requeue(self._sessions, runs_of(found))
-                raise
+            found = await self._checked(found, self.expected_filter)
         if found:
             self._bulk_passing.note_own_message()
         if found and self._is_fair:
             self.turns.served(group)
+        return found
+
+    async def _checked(self, found: list[AnyMessage], expected: ExpectedFilter) -> list[AnyMessage]:
+        """Return the messages, or requeue them if the cluster cannot confirm a changed filter now.
+
+        The check is short, because nobody extends the delivery meanwhile. Its timeout must not end a
+        consumer, which would then not outlast an election. The next receive reports a longer outage.
+        """
+        try:
+            await expected.check(found, self._router.allow(GROUP_RETRY_SECONDS))
+        except (RaftqError, asyncio.CancelledError) as error:
+            requeue(self._sessions, runs_of(found))
+            if isinstance(error, RaftqError) and error.retriable:
+                return []
+            raise
         return found
 
     async def _without_foreign(
