@@ -61,6 +61,8 @@ def test_the_subscription_that_fills_a_queue_is_named(node, admin, option, limit
     admin.send_many(option, [bytes(1_000)] * 2, headers={"type": "click"})
     for subscription in FILTERS:
         assert findings(admin, option, subscription)["queue_full"].facts["subscription"] == culprit
+    with pytest.raises(raftq.InvalidArgument, match=f"'{culprit}' fills the queue"):
+        admin.why(option)
 
     def refusal():
         with (

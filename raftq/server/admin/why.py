@@ -161,14 +161,17 @@ class _Collector:
             else:
                 leaderless.append(self._leaderless(part["group"], part["partitions"]))
         statuses = joined_by_name(group_statuses)
+        replies = {part["group"]: reply for part, reply in answers if isinstance(reply, dict)}
+        full = fullest(each["full"] for each in replies.values() if "full" in each)
         if names and subscription not in names:
+            # A sender who asks about a full topic has no subscription to name.
+            cause = f". Subscription {full['subscription']!r} fills the queue" if full else ""
             raise InvalidArgument(
                 f"queue {self.queue.name!r} has no subscription {subscription!r}, only "
-                f"{', '.join(sorted(names))}; name one of those"
+                f"{', '.join(sorted(names))}; name one of those{cause}"
             )
         groups = [part["group"] for part, _ in answers]
         leaders = {row["group"]: row["leader"] for row in rows}
-        replies = {part["group"]: reply for part, reply in answers if isinstance(reply, dict)}
         connected = self._connected(subscription, groups)
         reported = {session: each.address for session, each in connected.idle.items()}
         return Situation(
@@ -196,7 +199,7 @@ class _Collector:
             self._slow(groups),
             consumers=joined_consumers(replies, subscription, reported),
             failures=_failures(replies.values()),
-            fullest=fullest(each["full"] for each in replies.values() if "full" in each),
+            fullest=full,
             near_miss=_near_miss(replies.values()),
         )
 
