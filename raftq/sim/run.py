@@ -99,6 +99,8 @@ SMALL_CACHE_BYTES = 16_384
 INDEX_ROWS = (4, 16, 64)
 PAGE_MESSAGES = (4, 16, 500)
 """Small, so that key indexes are written and merged, and reads take several pages."""
+PREVIEW_COSTS = (0, 1_100)
+"""With 0, a leader passes over returned letters as it does in a deep backlog."""
 FILTERED_RANGES = (1, 8, 4_096)
 """With the small values, subscriptions forget which messages they have filtered out."""
 
@@ -218,6 +220,7 @@ def run_plan(seed: int, plan: Plan, *, table: bool = False) -> Result:
             patch("raftq.storage.keys.index.TAIL_ROWS", choose.choice(INDEX_ROWS)),
             patch("raftq.server.keys.read.PAGE_MESSAGES", choose.choice(PAGE_MESSAGES)),
             patch("raftq.queue.producing.filtering.KEPT_RANGES", choose.choice(FILTERED_RANGES)),
+            patch("raftq.queue.consuming.preview.COPY_COST_MAX", choose.choice(PREVIEW_COSTS)),
             bounds.replaced(bounds.draw_small_bounds(seed) if _is_deep(seed, plan) else {}),
         ):
             violations = violations_of(loop, run.execute, run.cluster.monitor.violations)

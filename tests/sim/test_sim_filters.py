@@ -9,6 +9,7 @@ from raftq import levels
 from raftq.filters import Exact, Matcher, encode_filter
 from raftq.queue.producing import filtering
 from raftq.queue.state.subscription import Subscription
+from raftq.server.dead_letters.foreign_runs import ForeignRun
 from raftq.server.subscriptions import filter_changes
 from raftq.sim.checks import coverage
 from raftq.sim.checks.coverage import ON_A_COPY, Pair
@@ -70,6 +71,12 @@ def test_a_topic_waits_for_the_upgrade_and_then_has_every_effect():
     assert result.counters["unmatched messages"]
     assert result.counters["foreign letters passed over"]
     assert result.counters["calls denied in other subscriptions"]
+
+
+def test_a_leader_that_passes_over_wanted_messages_is_found(monkeypatch):
+    monkeypatch.setattr(ForeignRun, "has", lambda *_: True)
+    [found] = short_run(None, Setup(has_users=True)).violations
+    assert "never got its message" in found
 
 
 def test_filtered_ranges_that_pile_up_are_found(monkeypatch):

@@ -48,6 +48,9 @@ _CHANGE_ONE_IN: Final = 4
 _AGREEMENT_SECONDS: Final = 60
 _LEASE_ONE_IN: Final = 4
 _TRESPASS_ONE_IN: Final = 4
+_REPEAT_EVERY: Final = 16
+_REPEATS: Final = 30
+"""Some letters return this many times at once, so that a leader has enough of them to pass over in bulk."""
 
 
 class TopicLoad(SideLoad):
@@ -156,8 +159,13 @@ class TopicLoad(SideLoad):
             if (copy := copies.get(letter)) is None:
                 raise ViolationError(f"a dead letter would not return: {letter.headers}")
             headers = copy.headers | {FAILED_IN: letter.headers["raftq-dead-subscription"]}
-            await client.send(
-                TOPIC, letter.body, key=letter.key, headers=headers, timestamp=copy.timestamp
+            count = 1 if self.counters["letters returned"] % _REPEAT_EVERY else _REPEATS
+            await client.send_many(
+                TOPIC,
+                [letter.body] * count,
+                keys=[letter.key] * count,
+                headers=headers,
+                timestamp=copy.timestamp,
             )
             await letter.ack()
             self.counters["letters returned"] += 1
