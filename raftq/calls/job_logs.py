@@ -208,6 +208,14 @@ async def find_application(client: BaseClient[Any], queue: str) -> Application:
     return Application(prefix, queues_with_keys=[queue] if queue in with_keys else with_keys)
 
 
+async def ended_jobs(client: BaseClient[Any], queue: str, jobs: Sequence[JobRef]) -> list[JobRef]:
+    """Return the jobs at whose positions the queue holds nothing. It needs `send`. Raises: RaftqError."""
+    positions = [(job.place.partition, job.place.offset) for job in jobs]
+    statuses = await client.message_status(queue, positions)
+    pairs = zip(jobs, statuses, strict=True)
+    return [job for job, status in pairs if status.state not in _HELD_STATES]
+
+
 async def held_job(client: BaseClient[Any], job: JobRef) -> Held | None:
     """Return the job's message if it can still run, be it after a redrive. Raises: RaftqError."""
     queue, partition, offset = job.place

@@ -2,6 +2,7 @@
 
 A queue cancels only a waiting message. So once an aborted job has stopped, it is requeued with a
 delay, and then cancelled. After a crash between the two, the log of aborts still names it.
+A worker that may not cancel leaves that to others, and rejects the job if it returns after all.
 """
 
 import asyncio
@@ -23,6 +24,13 @@ _LAST_REPORT_SECONDS: Final = 10.0
 """An outage of the log of progress holds up the end of an attempt for at most this long."""
 
 
+class Release(NamedTuple):
+    """How a worker nacks an aborted job."""
+
+    error: str = ""
+    is_rejected: bool = False
+
+
 class JobMonitor(Protocol):
     """Knows an application's aborts, and stores its progress. It raises no `RaftqError`."""
 
@@ -38,6 +46,10 @@ class JobMonitor(Protocol):
 
     async def look_up(self, message: BaseMessage) -> bool:
         """Ask the cluster whether the job is aborted."""
+        ...
+
+    async def choose_release(self, message: BaseMessage) -> Release:
+        """Decide how to nack an aborted job that is not running."""
         ...
 
     async def cancel(self, message: BaseMessage) -> None:
@@ -121,9 +133,14 @@ class Monitoring:
     async def cancel(self, message: BaseMessage) -> None:
         """End an aborted job that is not running."""
         consumer = self._consumers[message.queue]
+        release = await self._monitor.choose_release(message)
         if consumer.is_unsettled(message):
             await consumer.settle_nack(
-                [message], delay=_REQUEUE_SECONDS, reason="", count=False, reject=False
+                [message],
+                delay=0 if release.is_rejected else _REQUEUE_SECONDS,
+                reason=release.error,
+                count=release.is_rejected,
+                reject=release.is_rejected,
             )
         await self._monitor.cancel(message)
 

@@ -381,6 +381,14 @@ def test_an_abort_is_only_requested_until_the_job_has_stopped(shop):
     assert shop.successes() == []
 
 
+def test_the_page_says_that_no_worker_holds_an_aborted_job(shop):
+    job = shop.jobs().task(name="export")(lambda: None).enqueue()
+    [message] = shop.admin.receive(shop.queue, wait=20)
+    assert not job.abort(timeout=0)
+    message.nack(count=False)
+    assert "No worker holds it" in shop.page(job)
+
+
 def test_a_waiting_job_is_aborted_and_a_finished_one_has_succeeded(shop):
     jobs, visitor = shop.jobs(), shop.site.visitor
     task = jobs.task(name="export")(lambda: None)

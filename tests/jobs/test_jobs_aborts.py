@@ -13,6 +13,7 @@ from support.waiting import until
 
 from raftq.backoff import Backoff
 from raftq.jobs import Aborted, JobFailed, Jobs, Retry, current
+from raftq.jobs.core.abort_watch import AbortWatch
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs
@@ -183,6 +184,30 @@ def test_the_next_worker_finishes_an_abort(create, cluster, client, prefix, deli
     with working(jobs):
         until(lambda: job.status().reason == "cancelled")
     assert runs == []
+
+
+def test_a_new_worker_looks_only_at_the_aborts_of_unfinished_jobs(
+    jobs, client, prefix, monkeypatch
+):
+    offsets = []
+    finish = AbortWatch.finish
+
+    def counted(watch, job):
+        offsets.append(job.place.offset)
+        return finish(watch, job)
+
+    monkeypatch.setattr(AbortWatch, "finish", counted)
+    task = jobs.task(name="task")(lambda: None)
+    sent = []
+    for _ in range(4):
+        sent.append(task.enqueue())
+        [message] = client.receive(prefix + "default", wait=20)
+        assert not sent[-1].abort(timeout=0)
+        message.nack(delay=3_600)
+    assert all(job.cancel() for job in sent[1:])
+    with working(jobs):
+        assert_cancelled(sent[0])
+    assert set(offsets) == {0}
 
 
 def test_an_aborted_unique_job_absorbs_no_call(jobs, client, prefix):

@@ -214,6 +214,15 @@ def test_a_worker_runs_without_the_grants_and_uses_them_once_it_has_them(
                 # The worker may not cancel the job, so the aborter does.
                 admin.grant("worker", ["receive"], queues="raftq-aborts")
                 assert endless.abort(timeout=60)
+                # If nobody does, the job still ends.
+                monkeypatch.setattr("raftq.worker.monitoring._REQUEUE_SECONDS", 0.1)
+                unattended = task.enqueue(True)
+                until(unattended.progress)
+                assert not unattended.abort(timeout=0)
+                with pytest.raises(JobFailed, match="aborted, but its worker needs the send"):
+                    unattended.result(60)
+                assert unattended.status().delivery_count == 2
+                assert len(found) == 3
     finally:
         nodes.kill_all()
 

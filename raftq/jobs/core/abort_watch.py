@@ -6,6 +6,8 @@ Rules:
 3. Every worker of a queue finishes its aborts. Whoever has begun one may have died.
 4. A queue makes a job dead that returns past its expiry or its delivery limit. It is redriven to be
    cancelled, but not before the other workers have found the log: they would run it.
+5. A worker that may not cancel a job requeues it once, and then rejects it. Otherwise the job would
+   return for ever, and block its key. The job's last error tells any worker that it has had its turn.
 """
 
 import asyncio
@@ -16,7 +18,7 @@ from typing import Final
 
 from raftq.backoff import Backoff
 from raftq.calls.aborts import AbortLog
-from raftq.calls.job_logs import JobRef, held_job, place_of
+from raftq.calls.job_logs import JobRef, ended_jobs, held_job, place_of
 from raftq.calls.seen import Place
 from raftq.client.held import Detail
 from raftq.client.looking import may_exist
@@ -26,6 +28,7 @@ from raftq.endings import DELIVERY_LIMIT, TTL_EXPIRED
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem
 from raftq.jobs.core.log_tail import LogTail
+from raftq.worker.monitoring import Release
 
 _LOOK_SECONDS: Final = 1.0
 """How often a worker looks for a log that does not exist yet."""
@@ -35,6 +38,10 @@ _GRANTS_SECONDS: Final = 10.0
 _PATIENCE_SECONDS: Final = 2.0
 """How long an outage may hold up the jobs of an application that may have no aborts at all."""
 _SWEEP_SECONDS: Final = Backoff(first=1.0, limit=15.0)
+
+_CANNOT_CANCEL: Final = (
+    "aborted, but its worker needs the send permission on the queue to cancel it"
+)
 
 
 class AbortWatch:
@@ -125,9 +132,32 @@ class AbortWatch:
                 await asyncio.sleep(next(pauses))  # The job's own worker is usually done by then.
             self._has_news.clear()
             on_abort()  # This worker may have prefetched a job since its abort.
+            await self._forget_ended()
             for job in reversed(list(self._pending.values())):
-                if await self.finish(job) and self._pending.get(job.place) == job:
-                    del self._pending[job.place]
+                if await self.finish(job):
+                    self._forget(job)
+
+    async def _forget_ended(self) -> None:
+        """Drop the aborts of ended jobs in bulk. A worker that starts finds those of a whole week."""
+        for queue in sorted({place.queue for place in self._pending}):
+            jobs = [job for job in self._pending.values() if job.place.queue == queue]
+            with suppress(RaftqError):
+                if await is_granted(self._client, "send", queue):
+                    for job in await ended_jobs(self._client, queue, jobs):
+                        self._forget(job)
+
+    def _forget(self, job: JobRef) -> None:
+        if self._pending.get(job.place) == job:
+            del self._pending[job.place]
+
+    async def choose_release(self, job: JobRef) -> Release:
+        """Apply rule 5."""
+        with suppress(RaftqError):
+            if not await is_granted(self._client, "send", job.place.queue):
+                held = await held_job(self._client, job)
+                has_returned = held is not None and held.detail.error == _CANNOT_CANCEL
+                return Release(_CANNOT_CANCEL, is_rejected=has_returned)
+        return Release()
 
     async def finish(self, job: JobRef) -> bool:
         """Cancel the job unless a worker holds it, and return whether it can no longer run."""

@@ -13,6 +13,7 @@ from raftq.jobs.core.log_tail import Renewal
 from raftq.jobs.core.progress_store import AttemptProgress, CheckedLog
 from raftq.jobs.core.settings import Settings
 from raftq.task_groups import together
+from raftq.worker.monitoring import Release
 
 
 def application_with(settings: Settings) -> Application:
@@ -47,6 +48,9 @@ class ApplicationMonitor:
                 self._progress_renewal.run(),
             ]
         )
+
+    async def choose_release(self, message: BaseMessage) -> Release:
+        return await self._aborts.choose_release(_job_in(message))
 
     async def cancel(self, message: BaseMessage) -> None:
         await self._aborts.finish(_job_in(message))
