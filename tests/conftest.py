@@ -261,7 +261,7 @@ def _keep_shared_structures_empty():
         assert not any((empties.EVICTED.periods, empties.READY.last))
 
 
-@pytest.fixture(scope="session", autouse=True)
+@pytest.fixture(autouse=True)
 def _ignore_the_dev_cluster():
     """A `Jobs` without a URL must not send to a developer's own `raftq dev`."""
     with pytest.MonkeyPatch.context() as patch:
