@@ -265,7 +265,8 @@ def _keep_shared_structures_empty():
 def _ignore_the_dev_cluster():
     """A `Jobs` without a URL must not send to a developer's own `raftq dev`."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftq.jobs.dev_cluster.ADDRESSES", ())
+        if dev_cluster := sys.modules.get("raftq.jobs.dev_cluster"):
+            patch.setattr(dev_cluster, "ADDRESSES", ())
         yield
 
 
