@@ -265,3 +265,16 @@ def test_a_promise_to_a_large_write_holds_no_small_send_back():
         queue = wire.create("q")
         assert room_of(wire, ask_for_room(wire, queue, sender=1, size=16 * MIB))["granted"]
         wire.reply(wire.ask_publish(queue, [b"small"]), seconds=0.2)
+
+
+def test_a_small_promise_does_not_hold_up_the_largest_write():
+    def is_granted(sender, size):
+        asked = ask_for_room(wire, queue, sender=sender, size=size, seconds=0.2)
+        return room_of(wire, asked)["granted"]
+
+    with World("n1", buffer_bytes=2 * MIB) as world:
+        wire = world.connect()
+        queue = wire.create("q")
+        assert is_granted(0, 1)
+        assert is_granted(1, 600 * KIB)
+        assert not is_granted(2, 600 * KIB), "the memory takes only one of them"

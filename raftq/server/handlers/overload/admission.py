@@ -12,6 +12,7 @@ from raftq.errors import Busy, QueueNotFound
 from raftq.host import Group
 from raftq.ids import NEVER, GroupId, Partition
 from raftq.machine import Buffer
+from raftq.server.buffers.requests import SMALL_REQUEST_BYTES
 from raftq.server.context import NodeContext
 from raftq.server.handlers.overload.foresight import check_limits
 from raftq.server.handlers.overload.forwarded import ForwardedWrites
@@ -194,7 +195,9 @@ class WriteAdmission:
         memory = self._context.buffers.requests
         promised = sum(room.promised_bytes for room in self._rooms.values())
         # An empty memory takes one request of any size, but not any number of them.
-        is_modest = not promised or promised + size <= memory.limit // 2
+        # A few promised bytes do not count: senders that wait at a full queue always have some,
+        # and would hold up the largest writes for ever.
+        is_modest = promised <= SMALL_REQUEST_BYTES or promised + size <= memory.limit // 2
         return None if is_modest and memory.has_room(promised + size) else memory.shortage()
 
     # --- The rooms ------------------------------------------------------------------------------
