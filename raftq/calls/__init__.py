@@ -17,11 +17,13 @@ run_now    makes waiting jobs ready
 log_names  the names of an application's logs
 job_logs   the logs of aborts and of progress
 aborts     asks for the abort of a job
+aborting   aborts a job or a flow that a tool has found
 progress   what a job has reported
 job_queues which queues may have jobs, and which lack a worker
 successes  finds recent successes in a queue's log
 timing     when the ticks of a schedule are due
 notes      what workers note of their schedules and failures
 schedules  each schedule's last tick and its next
+flows      the plans and journals of flows
 situation  one job's progress, pending abort and place of failure
 """

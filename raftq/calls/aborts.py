@@ -35,16 +35,6 @@ def abort_log(client: BaseClient[Any], application: Application) -> AbortLog:
     return JobLog(client, application, ABORTS_LOG, JobRecord)
 
 
-async def abort_job(
-    client: BaseClient[Any], job: SeenJob, *, seconds: float | None = WAIT_SECONDS
-) -> AbortState:
-    """Abort a job that a tool has found, and wait this long for it to stop. Raises: RaftqError."""
-    if job.state not in ABORTABLE:
-        return "cancelled" if job.state == "cancelled" else "ended"
-    log = abort_log(client, await find_application(client, job.place.queue))
-    return await abort(log, JobRef.of_seen(job), job.held.receipt, seconds=seconds)
-
-
 async def is_abort_pending(client: BaseClient[Any], job: SeenJob) -> bool:
     """Return whether the job's abort was requested, and it has not ended yet. Raises: RaftqError."""
     if job.state not in ABORTABLE or not job.detail.delivery_count:

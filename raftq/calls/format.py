@@ -31,6 +31,7 @@ _OPTIONAL_FIELDS: Final = (
     "hinted_arguments",
     "annotated_by",
     "failed_job",
+    "flow",
     "shapes",
     "types",
 )
@@ -50,6 +51,13 @@ class FailedJob(TypedDict):
     job_id: str
     task: str
     error: str
+
+
+class InFlow(TypedDict):
+    """The job of the flow that has sent a call, and the call's step, counted from 0."""
+
+    id: str
+    step: int
 
 
 class Call(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,6 +80,7 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     """In a call of an `on_failure`, the task that has failed. Its annotations apply too."""
     failed_job: FailedJob | None = None
     """In a call of an `on_failure`, unless a worker of release 0.7.0 has made it."""
+    flow: InFlow | None = None
     shapes: list[dict[str, Any]] | None = None
     """The sender's annotation of each typed argument, and then of each hinted one."""
     types: str | None = None

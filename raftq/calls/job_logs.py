@@ -148,7 +148,7 @@ class JobLog(Generic[Record]):
         Raises: Conflict, or QueueNotFound if `log` was replaced, perhaps by one without encryption.
         """
         if log.config.get("encrypted"):
-            self._borrow_key()
+            lend_key(self.client, self._application, self.name)
         key = _key(record.job.place)
         body = json.dumps(msgspec.to_builtins(record), separators=(",", ":")).encode()
         [receipt] = await tracing.nested(
@@ -162,18 +162,19 @@ class JobLog(Generic[Record]):
         )
         return receipt.version
 
-    def _borrow_key(self) -> None:
-        """A log without a key of its own takes that of the log of results."""
-        known = names_with_keys(self.client)
-        results = self._application.prefix + RESULTS_LOG
-        lenders = [results] if results in known else self._application.queues_with_keys
-        borrow_key(self.client, self.name, known.intersection(lenders))
-
     def decode(self, message: BaseMessage) -> Record | None:
         """Return None for what another program has written."""
         with suppress(ValueError, RecursionError):
             return msgspec.convert(json.loads(message.body), self._kind)
         return None
+
+
+def lend_key(client: BaseClient[Any], application: Application, log: str) -> None:
+    """Give a log without a key of its own that of the log of results."""
+    known = names_with_keys(client)
+    results = application.prefix + RESULTS_LOG
+    lenders = [results] if results in known else application.queues_with_keys
+    borrow_key(client, log, known.intersection(lenders))
 
 
 def _key(place: Place) -> bytes:

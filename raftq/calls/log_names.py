@@ -1,4 +1,4 @@
-"""The names of an application's logs, after its prefix. They hold no jobs."""
+"""The names of an application's logs, which hold no jobs, and of its queue of flows. Each follows its prefix."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -8,7 +8,18 @@ ABORTS_LOG: Final = "raftq-aborts"
 PROGRESS_LOG: Final = "raftq-progress"
 SCHEDULES_LOG: Final = "raftq-schedules"
 FAILURES_LOG: Final = "raftq-failures"
-APPLICATION_LOGS: Final = (RESULTS_LOG, ABORTS_LOG, PROGRESS_LOG, SCHEDULES_LOG, FAILURES_LOG)
+JOURNAL_LOG: Final = "raftq-journal"
+APPLICATION_LOGS: Final = (
+    RESULTS_LOG,
+    ABORTS_LOG,
+    PROGRESS_LOG,
+    SCHEDULES_LOG,
+    FAILURES_LOG,
+    JOURNAL_LOG,
+)
+
+FLOWS_QUEUE: Final = "raftq-flows"
+"""Holds the plans of flows. They are jobs, but they stay in flight for as long as they wait."""
 
 
 def is_application_log(queue: str) -> bool:

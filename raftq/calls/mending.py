@@ -12,6 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from raftq.calls.flows.plan import is_flow
+from raftq.calls.flows.retry import prepare_retry
 from raftq.calls.forwarded import check_removal, open_return, return_held
 from raftq.calls.ids import JobId
 from raftq.calls.returns import Sent
@@ -89,11 +91,17 @@ class Mending:
         """Returns the new ids of the jobs that have returned from a dead-letter queue."""
         by_queues = defaultdict(list)
         for job in jobs:
-            if self.applies_to(job):
-                by_queues[job.place.queue, job.dead_letter_queue].append(job)
-                self.by_task[job.call.task] += 1
-            else:
+            if not self.applies_to(job):
                 self.missed += 1
+                continue
+            by_queues[job.place.queue, job.dead_letter_queue].append(job)
+            self.by_task[job.call.task] += 1
+            if (
+                self.action == "retry"
+                and not self.dry_run
+                and is_flow(job.place.queue, job.call.task)
+            ):
+                await prepare_retry(self.client, job, Mending(self.client, "retry").change)
         new_ids: dict[JobId, JobId] = {}
         for (queue, holder), chosen in by_queues.items():
             for start in range(0, len(chosen), _CHANGED_TOGETHER):

@@ -4,11 +4,18 @@ from collections.abc import Iterable
 from typing import Any
 
 from raftq.client.client import BaseClient
+from raftq.client.results import QueueSummary
 
 
 def borrow_key(client: BaseClient[Any], queue: str, lenders: Iterable[str]) -> None:
     """See `Keyring.borrow`. A forked child has a new keyring, so call this before each send."""
     client._router.keyring.borrow(queue, lenders)  # noqa: SLF001 - a part of the client, outside its public API.
+
+
+def check_key(client: BaseClient[Any], queue: QueueSummary) -> None:
+    """Find out without a send whether the client has the queue's key. Raises: AccessDenied."""
+    is_encrypted = bool(queue.config.get("encrypted"))
+    client._router.keyring.sealer(queue.name, is_encrypted=is_encrypted)  # noqa: SLF001
 
 
 def names_with_keys(client: BaseClient[Any]) -> set[str]:

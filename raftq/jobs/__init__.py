@@ -6,6 +6,7 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
     task         the public `Task`: turns a call into a message
     job          the public `Job`: the handle of one call
     batch        the public `Batch`: collects calls
+    flows        the public `Flow`, and what workers do with one
     context      `current` and `Retry`, which a running task uses
     failure      the public `Failure`: what an `on_failure` learns
     reporting    checks a task's reports of progress
@@ -33,6 +34,7 @@ from raftq.jobs.checking.report import CheckReport
 from raftq.jobs.context import Context, Retry, current
 from raftq.jobs.core.findings import Finding
 from raftq.jobs.failure import Failure
+from raftq.jobs.flows.flow import Flow
 from raftq.jobs.job import Job
 from raftq.jobs.task import AsyncTask, Task
 from raftq.jobs.testing import Recorded, RecordedCall
@@ -46,6 +48,7 @@ __all__ = [
     "Context",
     "Failure",
     "Finding",
+    "Flow",
     "InvalidCall",
     "Job",
     "JobFailed",

@@ -10,6 +10,7 @@ from importlib import import_module
 from typing import Any, Final, NamedTuple, ParamSpec, Protocol, TypeVar, Unpack, overload
 from uuid import UUID
 
+from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.client.api import ClientOptions
 from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.client.results import DEFAULT_SUBSCRIPTION
@@ -35,6 +36,7 @@ from raftq.jobs.definitions import (
 )
 from raftq.jobs.deployment import JobsDeployment
 from raftq.jobs.dev_cluster import dev_cluster_url
+from raftq.jobs.flows.flow import Flow
 from raftq.jobs.handler import JobHandler
 from raftq.jobs.job import Backend, Job
 from raftq.jobs.on_failure import check_signatures
@@ -327,6 +329,10 @@ class Jobs:
         """Collect calls, and send them at the end of the block: `with jobs.batch() as batch:`."""
         return Batch(self._tasks, self._backend)
 
+    def flow(self) -> Flow:
+        """Collect steps of calls that run one after the other: `with jobs.flow() as flow:`."""
+        return Flow(self._tasks, self._settings, self._backend)
+
     def get(self, id: str) -> Job[Any]:  # noqa: A002 - it is the name of `Job.id`.
         """Return the job with this id, from any process. It needs the permission `receive`.
 
@@ -366,8 +372,9 @@ class Jobs:
         }
         settings = self._settings_with(connection)
         more_schedules = worker_options.pop("schedules", ())
+        backend = None if connection else self._backend
         return Worker(
-            JobHandler(settings, self._tasks, plan, hooks=self._hooks),
+            JobHandler(settings, self._tasks, plan, hooks=self._hooks, backend=backend),
             [settings.queue(name) for name in plan.queue_names],
             url=settings.url,
             schedules=[*(each.schedule for each in plan.schedules), *more_schedules],
@@ -440,6 +447,8 @@ class Jobs:
             raise InvalidArgument(
                 f"the queue {RESULTS_LOG!r} is the log of results, and has no jobs"
             )
+        if FLOWS_QUEUE in names:
+            raise InvalidArgument(f"every worker runs flows; leave out the queue {FLOWS_QUEUE!r}")
         for name in declared:
             in_cluster = self._settings.queue(name)
             if in_cluster in names and in_cluster not in declared:
@@ -531,7 +540,8 @@ def _load_handler(
         import_module(each)
     jobs: Jobs = getattr(import_module(module), name)
     jobs.configure(**configured)
-    return JobHandler(jobs.settings, jobs._tasks, WorkerPlan(), hooks=jobs._hooks)  # noqa: SLF001
+    tasks, hooks, backend = jobs._tasks, jobs._hooks, jobs._backend  # noqa: SLF001
+    return JobHandler(jobs.settings, tasks, WorkerPlan(), hooks=hooks, backend=backend)
 
 
 def _check_worker_options(options: Mapping[str, Any]) -> None:

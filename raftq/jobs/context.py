@@ -3,7 +3,7 @@
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftq.calls.progress import Progress
 from raftq.client.blocking.message import BlockingMessage
@@ -15,6 +15,9 @@ from raftq.jobs.failure import Failure
 from raftq.jobs.reporting import Reporter
 from raftq.parsing import Duration
 from raftq.worker.logs import describe, log
+
+if TYPE_CHECKING:
+    from raftq.jobs.job import Job, PreviousStep
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +38,22 @@ class Context:
     message: BlockingMessage | None
     failure: Failure | None = None
     _reporter: Reporter = field(default_factory=Reporter, repr=False, compare=False)
+    _previous: "PreviousStep | None" = field(default=None, repr=False, compare=False)
+
+    @property
+    def previous(self) -> "list[Job[Any]]":
+        """In a flow, the jobs of the previous step, in order and with their results; otherwise empty.
+
+        The first use waits for one request.
+
+        Raises:
+            RaftqError: The cluster is unavailable, or the user may not read the journal of flows.
+        """
+        return [] if self._previous is None else self._previous.jobs()
+
+    async def aprevious(self) -> "list[Job[Any]]":
+        """The async form of `previous`, which lets other tasks run meanwhile."""
+        return [] if self._previous is None else await self._previous.jobs_async()
 
     def report(self, done: float, of: float | None = None, *, cursor: Any = None) -> None:
         """Record the job's progress, in place of its last report. It never waits, so async tasks call it too.
@@ -122,7 +141,7 @@ def warn_if_waiting_in_task(awaited_task: str, seconds: float | None) -> None:
 def _warn_once(task: str, queue: str, awaited_task: str) -> None:
     log.warning(
         "the task %r waits for the result() of %r, which can stop the worker of %r: it holds a slot "
-        "that the other job may need, and so can deadlock. Let that job enqueue the next step instead",
+        "that the other job may need, and so can deadlock. Use `jobs.flow()`, or let that job enqueue the next step instead",
         task,
         awaited_task,
         queue,

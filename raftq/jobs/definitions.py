@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftq.calls.format import PRIORITY_MAX, Call, encode, scoped_dedup_id
 from raftq.calls.job_logs import APPLICATION_LABEL
-from raftq.calls.log_names import APPLICATION_LOGS
+from raftq.calls.log_names import APPLICATION_LOGS, FLOWS_QUEUE
 from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
@@ -40,7 +40,7 @@ _BACKOFF_SECONDS: Final = 10.0
 """These attempts take at least 62 minutes, even if `max_backoff` and jitter shorten every pause."""
 
 _NAME_LENGTH_MAX: Final = 200
-_KEEP_RESULT: Final = "keep_result"
+KEEP_RESULT: Final = "keep_result"
 _MAIN_MODULES: Final = ("__main__", "__mp_main__")
 
 
@@ -73,6 +73,10 @@ class Definition(Declaration):
             raise InvalidArgument(f"the queue {RESULTS_LOG!r} is the log of results; use another")
         if self.queue_name in APPLICATION_LOGS:
             raise InvalidArgument(f"the queue {self.queue_name!r} is a log of raftq; use another")
+        if self.queue_name == FLOWS_QUEUE:
+            raise InvalidArgument(
+                f"the queue {FLOWS_QUEUE!r} holds the plans of flows; use another"
+            )
         check_priority(self.priority)
         self.check_templates()
         self._check_unique()
@@ -113,7 +117,7 @@ class Definition(Declaration):
         """What each call carries, so that the sender's promise of a result binds every worker."""
         options = self.options.for_worker()
         if self.keep_result:
-            options[_KEEP_RESULT] = True
+            options[KEEP_RESULT] = True
         if self.expires is not None:
             options[EXPIRES] = self.expires
         return options or None
@@ -258,9 +262,14 @@ class Registry:
         remote = {task.queue_name for task in list(self._senders.values()) if task.is_remote}
         return {task.queue_name for task in self} | (others - remote)
 
+    def declared_queues(self) -> set[str]:
+        """Return the queues that the application's calls may go to."""
+        names = self.named_queues().union(self._configured_queues)
+        return names - {*APPLICATION_LOGS, FLOWS_QUEUE}
+
     def check_declared(self, queue_name: object) -> None:
         """Raises: InvalidArgument, because a misspelled name would create a queue without a worker."""
-        declared = sorted(self.named_queues().union(self._configured_queues) - {RESULTS_LOG})
+        declared = sorted(self.declared_queues())
         if queue_name not in declared:
             raise InvalidArgument(
                 f"the queue {shown(queue_name)} is not declared; choose from {', '.join(declared)}, "
@@ -304,6 +313,8 @@ class Registry:
 
     def new_queue(self, settings: Settings, queue_name: str) -> dict[str, Any]:
         """The options to create a queue with, so that it can do what its tasks declare."""
+        if queue_name == FLOWS_QUEUE:
+            return settings.new_flows_queue(is_encrypted=False)
         tasks = self._using(queue_name)
         limits = [task.options.delivery_limit or 0 for task in tasks]
         defaults: dict[str, Any] = {
@@ -340,7 +351,7 @@ def _names_with_subclasses(classes: Sequence[type]) -> Iterator[str]:
 
 
 def promises_result(call: Call) -> bool:
-    return bool((call.options or {}).get(_KEEP_RESULT))
+    return bool((call.options or {}).get(KEEP_RESULT))
 
 
 def task_name(function: Callable[..., Any], given: str | None) -> str:

@@ -4,11 +4,12 @@ It is a plain handler for async tasks too. It returns their coroutines, which th
 one event loop.
 """
 
+import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 from raftq.calls.format import Call, MalformedTask, UnknownTask, decode
@@ -21,7 +22,7 @@ from raftq.client.transport.own_loop import refuse_deadlock
 from raftq.errors import InvalidArgument, InvalidCall, RaftqError
 from raftq.jobs.abandoned import warn_of_abandoned_queues
 from raftq.jobs.absorbing import advise_own_queue
-from raftq.jobs.cluster import ClusterJobs
+from raftq.jobs.cluster import ClusterBackend, ClusterJobs
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.arguments import misfit_before_call, misfit_behind
 from raftq.jobs.core.attempts import (
@@ -42,6 +43,8 @@ from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_threa
 from raftq.jobs.core.typed_calls import InvalidValue
 from raftq.jobs.definitions import Definition, OnFailure, Registry
 from raftq.jobs.failure import Failure, failure_in
+from raftq.jobs.flows.holder import FlowHolder
+from raftq.jobs.job import Backend, PreviousStep
 from raftq.jobs.on_failure import FailureSender, failure_call
 from raftq.jobs.outcomes import Outcome, trace_of, without_shape
 from raftq.jobs.reporting import Reporter
@@ -82,8 +85,17 @@ class JobHandler(SupervisedHandler):
     monitor: ApplicationMonitor | None = None
 
     def __init__(
-        self, settings: Settings, tasks: Registry, plan: WorkerPlan, *, hooks: Hooks | None = None
+        self,
+        settings: Settings,
+        tasks: Registry,
+        plan: WorkerPlan,
+        *,
+        hooks: Hooks | None = None,
+        backend: Callable[[], Backend] | None = None,
     ) -> None:
+        """`backend` reads `current().previous`. By default it is a connection with these settings."""
+        self._backend = backend or cache(partial(ClusterBackend, settings, tasks))
+        self._flows: FlowHolder | None = None
         self.hooks = hooks or Hooks()
         self._settings = settings
         self._tasks = tasks
@@ -136,10 +148,15 @@ class JobHandler(SupervisedHandler):
         self._check_blocking = partial(refuse_deadlock, addresses)
         self._notes = NoteWriters(client, settings, work.queue_names, work.schedules)
         await self._notes.show_prefix()
+        self._flows = FlowHolder(client, settings, self._tasks)
+        self._flows.start()
+
+    async def has_other_work(self) -> bool:
+        return self._flows is not None and await self._flows.has_work()
 
     async def close(self, seconds: float) -> None:
-        if self._notes is not None:
-            await self._notes.close(seconds)
+        parts = [self._notes, self._flows]
+        await asyncio.gather(*(part.close(seconds) for part in parts if part is not None))
 
     def _log_queues(self) -> None:
         for name in self._plan.queue_names:
@@ -230,6 +247,7 @@ class JobHandler(SupervisedHandler):
             message=message,
             failure=failure_in(call),
             _reporter=reporter,
+            _previous=PreviousStep(call.flow, self._backend, self._tasks) if call.flow else None,
         )
         with running(context), watching_settlement(message) as settlement:
             try:

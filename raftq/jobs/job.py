@@ -1,9 +1,11 @@
 """The public `Job`, and what it needs of a cluster or of the testing mode."""
 
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
 from raftq.calls.aborts import WAIT_SECONDS
+from raftq.calls.flows.plan import Plan
+from raftq.calls.format import InFlow
 from raftq.calls.progress import Progress
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
@@ -26,6 +28,8 @@ class Tracker(Protocol):
     id: str
     task_name: str
     keeps_result: bool
+    has_ended: bool
+    """Whether it is known that `wait` returns at once."""
 
     async def status(self) -> MessageStatus: ...
     async def cancel(self) -> bool: ...
@@ -48,6 +52,20 @@ class Backend(Protocol):
 
     def check_size(self, outgoing: Outgoing) -> None:
         """Raises: MessageTooLarge if the call's queue is known to refuse it."""
+        ...
+
+    def check_key(self, outgoing: Outgoing) -> None:
+        """Refuse a declared key that the call's queue is known to ignore. Raises: InvalidArgument."""
+        ...
+
+    def options_of(self, queue_name: str) -> Mapping[str, Any]:
+        """Return a queue's options, or those that it would be created with."""
+        ...
+
+    async def send_flow(self, plan: Plan) -> Tracker: ...
+
+    async def previous_step(self, flow: InFlow) -> Sequence[Tracker]:
+        """Return the jobs of the step before this one, which is not the first."""
         ...
 
     async def find(self, job_id: str) -> Tracker:
@@ -103,7 +121,7 @@ class Job(Generic[Result_co]):
             Timeout: The job has not ended in time. It goes on. The text has its last error, if any.
         """
         seconds = _seconds(timeout)
-        warn_if_waiting_in_task(self.task, seconds)
+        self._warn_if_waiting(seconds)
         return self._value(self._backend.run(self._tracker.wait(seconds)))
 
     async def aresult(self, timeout: Duration | None = None) -> Result_co:  # noqa: ASYNC109
@@ -113,7 +131,7 @@ class Job(Generic[Result_co]):
             timeout: As for `result`.
         """
         seconds = _seconds(timeout)
-        warn_if_waiting_in_task(self.task, seconds)
+        self._warn_if_waiting(seconds)
         return self._value(await self._backend.run_async(self._tracker.wait(seconds)))
 
     def cancel(self) -> bool:
@@ -182,8 +200,13 @@ class Job(Generic[Result_co]):
         """The async form of `progress`."""
         return await self._backend.run_async(self._tracker.progress())
 
+    def _warn_if_waiting(self, seconds: float | None) -> None:
+        if not self._tracker.has_ended:
+            warn_if_waiting_in_task(self.task, seconds)
+
     def _value(self, ending: Ending) -> Result_co:
-        task = self._tasks.get(self.task)
+        returned_by = ending.outcome.returned_by if ending.outcome is not None else None
+        task = self._tasks.get(returned_by or self.task)
         value: Result_co = result_of(
             self.id,
             ending,
@@ -193,6 +216,32 @@ class Job(Generic[Result_co]):
             is_at_own_limit=task is not None and task.has_spent_attempts(ending.status),
         )
         return value
+
+
+class PreviousStep:
+    """Reads the jobs of the step before a running job's, once."""
+
+    def __init__(self, flow: InFlow, backend: Callable[[], Backend], tasks: Registry) -> None:
+        self._flow = flow
+        self._backend = backend
+        self._tasks = tasks
+        self._jobs: list[Job[Any]] | None = None if flow["step"] else []
+
+    def jobs(self) -> list[Job[Any]]:
+        if self._jobs is None:
+            backend = self._backend()
+            self._jobs = self._jobs_of(backend.run(backend.previous_step(self._flow)), backend)
+        return list(self._jobs)
+
+    async def jobs_async(self) -> list[Job[Any]]:
+        if self._jobs is None:
+            backend = self._backend()
+            trackers = await backend.run_async(backend.previous_step(self._flow))
+            self._jobs = self._jobs_of(trackers, backend)
+        return list(self._jobs)
+
+    def _jobs_of(self, trackers: Sequence[Tracker], backend: Backend) -> list[Job[Any]]:
+        return [Job(tracker, backend, self._tasks) for tracker in trackers]
 
 
 def _seconds(timeout: Duration | None) -> float | None:

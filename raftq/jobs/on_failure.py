@@ -127,6 +127,7 @@ def failure_call(on_failure: OnFailure, call: Call, tasks: Registry) -> Outgoing
         options=other.call_options,
         annotated_by=failed_name,
         failed_job=None,
+        flow=None,
     )
     return Outgoing(
         queue_name=on_failure.queue_name,

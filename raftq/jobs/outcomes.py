@@ -57,13 +57,20 @@ class Outcome(msgspec.Struct, kw_only=True):
     traceback: str = ""
     shape: dict[str, Any] | None = None
     """That of the annotation by which a typed value was written, or only its digest."""
+    returned_by: str | None = None
+    """In the record of a flow, the task of its last call."""
 
     def encode(self) -> bytes:
         """Unlike msgspec, `json` keeps NaN and huge integers."""
+        return _ENCODER.encode(self.fields()).encode()
+
+    def fields(self) -> dict[str, Any]:
         fields = msgspec.structs.asdict(self)
         if self.shape is None:
             del fields["shape"]
-        return _ENCODER.encode(fields).encode()
+        if self.returned_by is None:
+            del fields["returned_by"]
+        return fields
 
     def encode_with(self, value: object, returns: Hint) -> bytes:
         """The record of a task that has returned `value`. One that cannot be stored becomes an error."""
@@ -151,7 +158,7 @@ def without_shape(record: bytes) -> bytes:
     outcome = decode_outcome(record)
     if outcome.shape is None or outcome.shape.get("is_extended"):
         return record
-    fields = msgspec.structs.asdict(outcome)
+    fields = outcome.fields()
     fields["shape"] = {"digest": outcome.shape["digest"]}
     for name in ("reason", "error", "traceback"):
         del fields[name]

@@ -1,17 +1,21 @@
 """The testing mode: it records calls, and runs them on demand, without a cluster."""
 
 import inspect
+import itertools
 import math
+import secrets
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftq.calls.format import decode
+from raftq.calls.flows.plan import Plan
+from raftq.calls.format import InFlow, decode
 from raftq.calls.ids import JobId, not_found
+from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.calls.progress import Progress
 from raftq.client.message import Nack
 from raftq.client.options import duration_us
@@ -41,6 +45,9 @@ from raftq.jobs.draining import (
     call_on_this_loop,
 )
 from raftq.jobs.failure import Failure, failure_in, with_failure
+from raftq.jobs.flows.previous import EndedJob
+from raftq.jobs.flows.recorded import RecordedFlow
+from raftq.jobs.job import Backend, PreviousStep
 from raftq.jobs.on_failure import failure_call, log_on_failure, room_for_call
 from raftq.jobs.outcomes import (
     UNFINISHED,
@@ -94,6 +101,8 @@ class RecordedCall:
 class _RecordedJob:
     """A `Tracker`."""
 
+    has_ended = False
+
     def __init__(
         self,
         job_id: JobId,
@@ -102,6 +111,7 @@ class _RecordedJob:
         attempts_max: int,
         *,
         tasks: Registry,
+        backend: Callable[[], Backend],
         send_on_failure: Callable[[Outgoing, Failure], None],
         discards_expired: bool,
         can_run_early: bool,
@@ -120,27 +130,29 @@ class _RecordedJob:
             self.now = MessageStatus("delayed", until=outgoing.call.run_after)
         self._body = outgoing.body
         self._failure = failure_in(outgoing.call)
+        flow = outgoing.call.flow
+        self._previous = PreviousStep(flow, backend, tasks) if flow else None
         self._task = task
         self._attempts_max = attempts_max
         self._send_on_failure = send_on_failure
         self._can_run_early = can_run_early
         self._failures = 0
         self._control = RecordedControl(None)
-        self._outcome: Outcome | None = None
+        self.outcome: Outcome | None = None
         self._expires_at = (outgoing.call.run_after or time.time()) + (outgoing.expires or math.inf)
         self._expired_state: MessageState = "discarded" if discards_expired else "dead"
 
     def skip_wait(self) -> None:
         """`drain` does not wait for a delay, but the time counts toward the job's expiry."""
         self._expires_at -= max((self.now.until or 0) - time.time(), 0)
-        self._expire_if_due()
+        self.expire_if_due()
 
-    def _expire_if_due(self) -> None:
+    def expire_if_due(self) -> None:
         if self.now.state in _WAITING and time.time() >= self._expires_at:
             self.now = MessageStatus(self._expired_state, "expired", self.now.error)
 
     async def status(self) -> MessageStatus:
-        self._expire_if_due()
+        self.expire_if_due()
         return self.now
 
     async def cancel(self) -> bool:
@@ -153,7 +165,7 @@ class _RecordedJob:
             raise InvalidArgument(
                 "a queue with timestamp order or SQS semantics cannot run a job early"
             )
-        self._expire_if_due()
+        self.expire_if_due()
         if self.now.state != "delayed":
             return False
         self.now = MessageStatus("ready", "", self.now.error, self.now.delivery_count)
@@ -170,7 +182,7 @@ class _RecordedJob:
 
     async def wait(self, seconds: float | None) -> Ending:
         del seconds  # Nothing would run the job meanwhile.
-        self._expire_if_due()
+        self.expire_if_due()
         if self.now.state in UNFINISHED and self.now.error:
             problem = describe_unfinished(self.now)
             raise Timeout(f"the job {self.id} needs another `drain()`: {problem}")
@@ -178,7 +190,7 @@ class _RecordedJob:
             raise Timeout(
                 f"the job {self.id} has not run: in `jobs.testing()`, call `drain()` first"
             )
-        return Ending(self.now, self._outcome if self.keeps_result else None)
+        return Ending(self.now, self.outcome if self.keeps_result else None)
 
     @contextmanager
     def attempt(self) -> Iterator[RecordedMessage]:
@@ -193,6 +205,7 @@ class _RecordedJob:
             message=None,
             failure=self._failure,
             _reporter=Reporter(control),
+            _previous=self._previous,
         )
         source = RecordedSource(
             self._job_id.queue, self.key, delivery_count=deliveries, failures=self._failures
@@ -218,7 +231,7 @@ class _RecordedJob:
             self.now = MessageStatus("discarded", "cancelled")
         elif nack["reject"] or 0 < self._attempts_max <= self._failures:
             self.now = MessageStatus("dead", "rejected", nack["reason"], deliveries)
-            self._outcome = self._new_outcome().failed("rejected", nack["reason"], trace)
+            self.outcome = self._new_outcome().failed("rejected", nack["reason"], trace)
             self._report_failure()
         else:
             until = time.time() + duration_us(nack["delay"], "delay") / SECOND_US
@@ -241,7 +254,7 @@ class _RecordedJob:
         refuse_generator(value)
         if self.keeps_result:
             record = self._new_outcome().encode_with(value, self._task.returns)
-            self._outcome = decode_outcome(record)
+            self.outcome = decode_outcome(record)
         self.now = MessageStatus("acked")
 
     def _new_outcome(self) -> Outcome:
@@ -259,6 +272,7 @@ class Recorded:
         self._hooks = Hooks()
         self.calls: list[RecordedCall] = []
         self._jobs: dict[str, _RecordedJob] = {}
+        self._flows: dict[str, RecordedFlow] = {}
 
     def drain(self, *, delayed: bool = True, queue: str | None = None) -> int:
         """Run the waiting jobs on this thread, and those that they enqueue. Returns the number of attempts.
@@ -298,7 +312,12 @@ class Recorded:
 
     def _due(self, *, delayed: bool, queue: str | None) -> Iterator[_RecordedJob]:
         states = {"ready", "delayed"} if delayed else {"ready"}
-        for _ in range(_ROUNDS_MAX):
+        for rounds in itertools.count():
+            flows = list(self._flows.values())
+            if rounds >= _ROUNDS_MAX + max((flow.step_count for flow in flows), default=0):
+                break
+            for flow in flows:
+                flow.advance()
             due = [lane for lane in self._lanes(queue) if lane[0].now.state in states]
             if not due:
                 return
@@ -336,6 +355,7 @@ class RecordingBackend:
         self.recorded = Recorded()
         self.recorded._hooks = hooks  # noqa: SLF001
         self._jobs = self.recorded._jobs  # noqa: SLF001 - the public class hides them from users.
+        self._flows = self.recorded._flows  # noqa: SLF001
         self._settings = settings
         self._tasks = tasks
         self._originals: dict[tuple[str, str], _RecordedJob] = {}
@@ -365,6 +385,24 @@ class RecordingBackend:
 
     def check_size(self, outgoing: Outgoing) -> None:
         check_call_size(outgoing, self._settings.new_queue(outgoing.queue_name))
+
+    def check_key(self, outgoing: Outgoing) -> None:
+        del outgoing  # Its queue would be created to suit it.
+
+    def options_of(self, queue_name: str) -> Mapping[str, Any]:
+        return self._tasks.new_queue(self._settings, queue_name)
+
+    async def send_flow(self, plan: Plan) -> RecordedFlow:
+        queue = self._settings.queue(FLOWS_QUEUE)
+        flow_id = str(JobId(queue, 0, len(self._flows), secrets.token_hex(16)))
+        flow = RecordedFlow(flow_id, plan, send=self._record, send_on_failure=self._send_on_failure)
+        self._flows[flow_id] = flow
+        flow.advance()
+        return flow
+
+    async def previous_step(self, flow: InFlow) -> list[EndedJob]:
+        jobs = self._flows[flow["id"]].steps[flow["step"] - 1]
+        return [EndedJob(job.outcome) for job in jobs if job.outcome is not None]
 
     async def send(self, outgoing: Outgoing) -> _RecordedJob:
         self.check_size(outgoing)
@@ -414,6 +452,7 @@ class RecordingBackend:
             task,
             min(limits, default=0),
             tasks=self._tasks,
+            backend=lambda: self,
             send_on_failure=self._send_on_failure,
             discards_expired=options.get("on_expiry") == "discard",
             can_run_early=options.get("ordering") != "timestamp"
@@ -450,8 +489,9 @@ class RecordingBackend:
             jobs.append(await self.send(call) if original == position else jobs[original])
         return jobs
 
-    async def find(self, job_id: str) -> _RecordedJob:
-        job = self._jobs.get(str(JobId.parse(job_id)))
+    async def find(self, job_id: str) -> _RecordedJob | RecordedFlow:
+        job_id = str(JobId.parse(job_id))
+        job = self._jobs.get(job_id) or self._flows.get(job_id)
         if job is None:
             raise not_found(job_id)
         return job

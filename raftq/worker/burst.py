@@ -22,11 +22,18 @@ _BLOCKED_CHECKS: Final = 20
 
 
 class Burst:
-    """`describe` returns a queue's counts for the worker's subscription."""
+    """`describe` returns a queue's counts for the worker's subscription.
+
+    `has_other_work` tells whether the worker itself may be about to add messages.
+    """
 
     def __init__(
-        self, queues: Sequence[str], describe: Callable[[str], Awaitable[QueueDescription]]
+        self,
+        queues: Sequence[str],
+        describe: Callable[[str], Awaitable[QueueDescription]],
+        has_other_work: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
+        self._has_other_work = has_other_work
         self._queues = queues
         self._describe = describe
 
@@ -49,8 +56,10 @@ class Burst:
                 return
 
     async def _describe_all(self) -> list[QueueDescription] | None:
-        """None if a queue is unavailable."""
+        """None if a queue is unavailable, or if more messages may be on their way."""
         try:
+            if self._has_other_work is not None and await self._has_other_work():
+                return None
             return [await self._describe(name) for name in self._queues]
         except RaftqError as error:
             if not error.retriable:

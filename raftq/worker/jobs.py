@@ -114,6 +114,10 @@ class SupervisedHandler(ABC):
         del message, report
         return nullcontext()
 
+    async def has_other_work(self) -> bool:
+        """Return whether it may be about to add jobs, so that a burst must go on. Raises: RaftqError."""
+        return False
+
     async def close(self, seconds: float) -> None:
         """End in time what `open` has begun. Called on the client's thread, after the last job."""
         del seconds

@@ -400,7 +400,9 @@ class Worker:
         if not self._is_burst:
             return None
         subscription = self._consumer_options["subscription"]
-        return Burst(self._queues, partial(client.describe_queue, subscription=subscription))
+        describe = partial(client.describe_queue, subscription=subscription)
+        supervised = self._policy.supervised
+        return Burst(self._queues, describe, supervised.has_other_work if supervised else None)
 
     def _connect(
         self, bridge: Bridge, stack: AsyncExitStack

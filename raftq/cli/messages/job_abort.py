@@ -4,7 +4,8 @@ from typing import Annotated
 
 import typer
 
-from raftq.calls.aborts import ABORTABLE, WAIT_SECONDS, abort_job
+from raftq.calls.aborting import abort_job
+from raftq.calls.aborts import ABORTABLE, WAIT_SECONDS
 from raftq.calls.finding import Story
 from raftq.calls.resolving import find_job
 from raftq.calls.situation import WHY_STILL_RUNNING

@@ -1,6 +1,6 @@
 """The buttons of the Jobs pages."""
 
-from raftq.calls.aborts import abort_job
+from raftq.calls.aborting import abort_job
 from raftq.calls.mending import ACTS_ON, Action, Mending
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.ui.forms import integer

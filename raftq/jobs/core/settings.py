@@ -7,6 +7,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from raftq.calls.flows.plan import PLAN_BYTES_MAX
 from raftq.client.api import ClientOptions
 from raftq.client.options import duration_us, read_queue_options
 from raftq.client.ports import SECOND_US
@@ -125,6 +126,15 @@ class Settings:
             "retain_seconds": self.results_ttl,
             "encrypted": has_encrypted_queue or wants_encryption or bool(self.queues_with_keys),
             **self.results_options,
+        }
+
+    def new_flows_queue(self, *, is_encrypted: bool) -> dict[str, Any]:
+        """Return the options to create the queue of flows with. It is encrypted if the log of results is."""
+        return {
+            "delivery_limit": None,
+            "priorities": 1,
+            "max_message_bytes": PLAN_BYTES_MAX,
+            "encrypted": self.new_results_log(has_encrypted_queue=is_encrypted)["encrypted"],
         }
 
     @property

@@ -1,0 +1,99 @@
+"""Stops a flow and its members.
+
+Rules:
+1. The journal gets the abort first. From then on no step begins, and a worker finishes the abort even
+   if the process that asked for it dies.
+2. The plan is cancelled last, and only once every member is known. Without it, nobody would stop the others.
+
+The flow's worker needs no signal. It waits for a member, and so wakes when that one has stopped.
+"""
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from raftq.backoff import Backoff
+from raftq.calls.aborts import AbortState, abort, abort_log
+from raftq.calls.flows.journal import Journal
+from raftq.calls.flows.members import Member, by_queue, members_of, statuses_of
+from raftq.calls.flows.plan import Plan
+from raftq.calls.flows.state import Aborted
+from raftq.calls.job_logs import JobRef
+from raftq.client.administration.message_status import UNFINISHED
+from raftq.client.producing.receipts import Receipt
+from raftq.client.stored import read_stored
+from raftq.endings import CANCELLED
+from raftq.errors import Conflict, QueueNotFound, RaftqError
+from raftq.task_groups import at_most
+
+_LOOK_SECONDS: Final = Backoff(first=0.02, limit=0.25)
+_ABORTS_AT_ONCE: Final = 32
+
+
+async def abort_flow(
+    journal: Journal, plan: Plan, receipt: Receipt, *, seconds: float | None
+) -> AbortState:
+    """Abort the flow with this receipt, and wait this long for it to stop. Raises: RaftqError."""
+    [status] = await journal.client.message_status(journal.flow.queue, receipt)
+    if status.state not in UNFINISHED:
+        return "cancelled" if status.reason == CANCELLED else "ended"
+    while not journal.state.is_aborted:
+        try:
+            await journal.append(Aborted())
+        except Conflict:
+            await journal.read()
+    await stop_members(journal, plan)
+    state = await _try_to_cancel(journal, plan, receipt)
+    pauses = _LOOK_SECONDS.pauses()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            while state == "requested":
+                await asyncio.sleep(next(pauses))
+                try:
+                    state = await _try_to_cancel(journal, plan, receipt)
+                except RaftqError as error:
+                    if not error.retriable:
+                        raise
+    return state
+
+
+async def _try_to_cancel(journal: Journal, plan: Plan, receipt: Receipt) -> AbortState:
+    """Apply rule 2 to a flow that no worker holds."""
+    client, queue = journal.client, journal.flow.queue
+    [status] = await client.message_status(queue, receipt)
+    if status.state not in UNFINISHED:
+        return "cancelled" if status.reason == CANCELLED else "ended"
+    if status.state == "in_flight":
+        return "requested"
+    await journal.read()
+    if journal.state.intent is not None:
+        return "requested"
+    await stop_members(journal, plan)
+    return "cancelled" if await client.cancel(queue, receipt, ready=True) else "requested"
+
+
+async def stop_members(journal: Journal, plan: Plan) -> None:
+    """Cancel the waiting members, and ask for the abort of the running ones. Raises: RaftqError."""
+    client = journal.client
+    members = members_of(plan, journal.state.placed, journal.application.prefix)
+    before = await statuses_of(client, members)
+    unfinished = [member for member in members if before[member.number].state in UNFINISHED]
+    # One that has been delivered needs a record, because an attempt may still be running.
+    undelivered = [member for member in unfinished if not before[member.number].delivery_count]
+    for queue, own in by_queue(undelivered).items():
+        with suppress(QueueNotFound):
+            await client.cancel(queue, [member.receipt for member in own], ready=True)
+    after = await statuses_of(client, unfinished)
+    remaining = [member for member in unfinished if after[member.number].state in UNFINISHED]
+    await at_most(_ABORTS_AT_ONCE, (_abort_member(journal, member) for member in remaining))
+
+
+async def _abort_member(journal: Journal, member: Member) -> None:
+    client, receipt = journal.client, member.receipt
+    with suppress(QueueNotFound):
+        stored = await read_stored(
+            client, member.queue, partition=receipt.partition, offset=receipt.offset
+        )
+        job = None if stored is None else JobRef.of_message(stored.message)
+        if job is not None:
+            await abort(abort_log(client, journal.application), job, receipt, seconds=0)

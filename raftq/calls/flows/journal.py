@@ -1,0 +1,142 @@
+"""Reads and appends the records of one flow in its application's journal.
+
+The flow's token is the key of its records. `TOKEN/STEP` is the key of a step's results, so that
+following a flow reads none of them.
+
+Rules:
+1. A worker's append names the version that it has read. Of two workers that both think that they hold
+   a flow, one gets a `Conflict`, and so does a worker that has yet to see an abort.
+2. An append names the log that was checked. Another of that name may lack the encryption.
+"""
+
+import json
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final, Self
+
+import msgspec
+
+from raftq.calls.flows.state import FlowState, Record
+from raftq.calls.ids import JobId
+from raftq.calls.job_logs import Application, find_application, lend_key
+from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
+from raftq.client import tracing
+from raftq.client.client import BaseClient
+from raftq.client.message import BaseMessage
+from raftq.client.ports import SECOND_US
+from raftq.client.results import QueueSummary
+from raftq.errors import InvalidArgument
+
+_DECODER: Final[msgspec.json.Decoder[Record]] = msgspec.json.Decoder(Record)
+
+
+class Journal:
+    """One flow's journal, with the `state` as it was last read or written. Its methods raise `RaftqError`."""
+
+    def __init__(
+        self, client: BaseClient[Any], application: Application, log: QueueSummary, flow: JobId
+    ) -> None:
+        self.client = client
+        self.application = application
+        self.log = log
+        self.flow = flow
+        self.state = FlowState()
+        self._key = _key(flow.token)
+        self._version: int | None = None
+
+    @classmethod
+    async def open(
+        cls, client: BaseClient[Any], flow: JobId, application: Application | None = None
+    ) -> Self:
+        """Find the journal of a flow, and read it."""
+        if application is None:
+            found = await find_application(client, flow.queue)
+            application = found._replace(prefix=flow.queue.removesuffix(FLOWS_QUEUE))
+        log = await client.get_queue(application.prefix + JOURNAL_LOG)
+        journal = cls(client, application, log, flow)
+        await journal.read()
+        return journal
+
+    async def read(self) -> None:
+        history = await self.client.read_key(self.log.name, self._key)
+        state = FlowState()
+        for message in history.messages:
+            state.apply(decode_record(message), stored_at(message))
+        self.state = state
+        self._version = history.version
+
+    async def append(self, record: Record) -> None:
+        """Add a record. Raises: Conflict if another was added since the last read."""
+        await self.append_results(record, step=0, results={})
+
+    async def append_results(
+        self, record: Record, *, step: int, results: Mapping[int, bytes]
+    ) -> None:
+        """Add a record, and with it the results of some members of a step."""
+        if self.log.config.get("encrypted"):
+            lend_key(self.client, self.application, self.log.name)
+        plan_at = (self.flow.partition, self.flow.offset)
+        record = msgspec.structs.replace(record, plan_at=plan_at)
+        bodies = [b"%d\n%s" % pair for pair in results.items()]
+        keys = [_results_key(self.flow.token, step)] * len(bodies)
+        receipts = await tracing.nested(
+            lambda: self.client.append(
+                self.log.name,
+                [*bodies, _encode(record)],
+                keys=[*keys, self._key],
+                expected_versions={self._key: self._version},
+                expected_queue_id=self.log.id,
+            )
+        )
+        self._version = receipts[-1].version
+        self.state.apply(record, time.time())
+
+
+async def read_results(client: BaseClient[Any], log: str, token: str, step: int) -> list[bytes]:
+    """Return the stored results of a step, in the order of its members. Raises: RaftqError."""
+    history = await client.read_key(log, _results_key(token, step))
+    results = {}
+    for message in history.messages:
+        member, _, result = message.body.partition(b"\n")
+        with suppress(ValueError):  # Another program has written it.
+            results[int(member)] = result
+    return [results[member] for member in sorted(results)]
+
+
+def decode_record(message: BaseMessage) -> Record:
+    """Decode a record. Raises: InvalidArgument, because skipping one could repeat a step."""
+    try:
+        return _DECODER.decode(message.body)
+    except ValueError as error:
+        raise InvalidArgument(
+            f"the flow's journal has a record of a later release, or of another program: {error}"
+        ) from None
+
+
+def stored_at(message: BaseMessage) -> float:
+    """Return when a record was appended, by the cluster's clock."""
+    return message.source.log_time_us(message.offset) / SECOND_US
+
+
+def records_key(key: bytes) -> bytes:
+    """Return the key of the records of the flow to which any key of a journal belongs."""
+    return key.partition(b"/")[0]
+
+
+def _encode(record: Record) -> bytes:
+    try:
+        return msgspec.json.encode(record)
+    except (
+        UnicodeEncodeError
+    ):  # A name or an error has a lone surrogate, which no reader would take.
+        text = json.dumps(msgspec.to_builtins(record), ensure_ascii=False)
+        return text.encode(errors="replace")
+
+
+def _key(token: str) -> bytes:
+    return token.encode(errors="backslashreplace")
+
+
+def _results_key(token: str, step: int) -> bytes:
+    return b"%s/%d" % (_key(token), step)

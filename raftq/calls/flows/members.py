@@ -1,0 +1,59 @@
+"""Finds the jobs of a flow's members, and asks for their statuses."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+from raftq.calls.flows.plan import Plan, PlannedCall
+from raftq.calls.ids import JobId
+from raftq.client.administration.message_status import UNKNOWN
+from raftq.client.client import BaseClient
+from raftq.client.producing.receipts import Receipt
+from raftq.client.results import MessageStatus
+from raftq.errors import QueueNotFound
+
+
+class Member(NamedTuple):
+    """A call of a flow that has been sent. `queue` is the name in the cluster."""
+
+    number: int
+    planned: PlannedCall
+    queue: str
+    receipt: Receipt
+
+    @property
+    def id(self) -> JobId:
+        token = self.planned.call.id
+        assert token is not None
+        return JobId(self.queue, self.receipt.partition, self.receipt.offset, token)
+
+
+def members_of(plan: Plan, placed: Mapping[int, Receipt], prefix: str) -> list[Member]:
+    """Return the members with these receipts, in their order."""
+    return [
+        Member(number, plan.calls[number], prefix + plan.calls[number].queue, placed[number])
+        for number in sorted(placed)
+        if 0 <= number < len(plan.calls)
+    ]
+
+
+def by_queue(members: Iterable[Member]) -> dict[str, list[Member]]:
+    groups = defaultdict(list)
+    for member in members:
+        groups[member.queue].append(member)
+    return groups
+
+
+async def statuses_of(
+    client: BaseClient[Any], members: Iterable[Member]
+) -> dict[int, MessageStatus]:
+    """Return the status of each member, by its number. It needs `send`. Raises: RaftqError."""
+    statuses = {}
+    for queue, own in by_queue(members).items():
+        try:
+            found = await client.message_status(queue, [member.receipt for member in own])
+        except QueueNotFound:
+            found = [UNKNOWN] * len(own)
+        for member, status in zip(own, found, strict=True):
+            statuses[member.number] = status
+    return statuses

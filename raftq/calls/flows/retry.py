@@ -1,0 +1,113 @@
+"""Prepares the retry of a dead flow: it retries the dead members, and tells the journal of the others.
+
+The flow itself is redriven afterwards. If this is interrupted, the flow stays dead, and the retry can be repeated.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+
+from raftq.calls.finding import JobFinder
+from raftq.calls.flows.journal import Journal
+from raftq.calls.flows.members import Member, by_queue, members_of, statuses_of
+from raftq.calls.flows.plan import NewerPlan, decode_plan
+from raftq.calls.flows.state import Placements, Retried
+from raftq.calls.format import MalformedTask
+from raftq.calls.ids import JobId
+from raftq.calls.scan import JobScan
+from raftq.calls.seen import Place, SeenJob
+from raftq.client.administration.message_status import UNFINISHED
+from raftq.client.client import AsyncClient
+from raftq.client.producing.receipts import Receipt
+from raftq.endings import FORMER_DEAD_LETTERS, FORWARDED
+from raftq.errors import Conflict, JobNotFound
+
+RetryJobs = Callable[[Sequence[SeenJob]], Awaitable[dict[JobId, JobId]]]
+"""Retries dead jobs, and returns the new ids of those that have returned from a dead-letter queue."""
+
+
+async def prepare_retry(client: AsyncClient, flow: SeenJob, retry_jobs: RetryJobs) -> None:
+    """Let a dead flow go on from its failed members once it is redriven. Raises: RaftqError."""
+    try:
+        plan = decode_plan(flow.held.message.body)
+    except (MalformedTask, NewerPlan):
+        return  # A worker decides what becomes of it.
+    journal = await Journal.open(client, flow.id)
+    death = journal.state.death
+    if death is None:
+        return  # No worker has made it dead, or its retry is prepared already.
+    members = members_of(plan, journal.state.placed, journal.application.prefix)
+    statuses = await statuses_of(client, members)
+    dead: list[Member] = []
+    forwarded: list[Member] = []
+    gone: list[Member] = []
+    failed_ids = {each.id for each in death.failed}
+    for member in members:
+        status = statuses[member.number]
+        if status.reason == FORWARDED or status.state == "unknown":
+            forwarded.append(member)  # A forgotten job may be in the dead-letter queue too.
+        elif status.state == "dead" and status.reason not in FORMER_DEAD_LETTERS:
+            dead.append(member)
+        elif status.state != "acked" and status.state not in UNFINISHED:
+            gone.append(member)
+        elif status.state == "acked" and str(member.id) in failed_ids:
+            gone.append(
+                member
+            )  # Middleware may have acknowledged a failure. The worker looks first.
+    for queue, own in by_queue(dead).items():
+        await client.redrive(queue, offsets=[member.receipt for member in own])
+    moved: dict[int, Receipt] = {}
+    for queue, own in by_queue(forwarded).items():
+        copies, lost = await _return_forwarded(client, queue, own, retry_jobs)
+        moved |= copies
+        gone += lost
+    with suppress(Conflict):  # Another retry has come first.
+        resend = [member.number for member in gone]
+        await journal.append(Retried(resend=resend, moved=Placements.of(moved)))
+
+
+async def _return_forwarded(
+    client: AsyncClient, queue: str, members: list[Member], retry_jobs: RetryJobs
+) -> tuple[dict[int, Receipt], list[Member]]:
+    """Return the receipts of the members that have a copy in their queue now, and the members without one."""
+    finder = JobFinder(client)
+    jobs = await _find_forwarded(client, queue, members)
+    dead = [job for job in jobs.values() if job.state == "dead"]
+    new_ids = await retry_jobs(dead)
+    copies: dict[int, Receipt] = {}
+    lost: list[Member] = []
+    for member in members:
+        job = jobs.get(member.id)
+        if job is not None and (new := new_ids.get(job.id)):
+            job = await finder.at(Place(new.queue, new.partition, new.offset))
+        if job is None:
+            lost.append(member)
+        elif job.dead_letter_queue is None:
+            copies[member.number] = job.held.receipt
+    return copies, lost
+
+
+async def _find_forwarded(
+    client: AsyncClient, queue: str, members: list[Member]
+) -> dict[JobId, SeenJob]:
+    """Find each member in the dead-letter queue, or else the copy that an earlier retry has sent."""
+    wanted = {member.id for member in members}
+    jobs: dict[JobId, SeenJob] = {}
+    if queue not in {each.name for each in await client.list_queues()}:
+        return jobs
+    scan = JobScan(client)
+    legs = await scan.forwarded_legs(queue)
+    for leg in legs:
+        async for found in scan.walk(leg):
+            jobs |= {job.id: job for job in found.jobs if job.id in wanted}
+    finder = JobFinder(client)
+    for member in members:
+        if legs and member.id not in jobs:
+            with suppress(JobNotFound):
+                job = (await finder.by_id(member.id)).seen
+                if job is not None and _can_still_count(job):
+                    jobs[member.id] = job
+    return jobs
+
+
+def _can_still_count(job: SeenJob) -> bool:
+    return not job.is_gone and job.state not in {"cancelled", "discarded", "unknown"}

@@ -1,0 +1,214 @@
+"""The records of a flow's journal, and the state that they add up to. Nothing here does I/O.
+
+Rules:
+1. An `Intent` comes before every send. Until a complete `Sent` follows, any unsent member of the step
+   may be in its queue.
+2. Such a member is sent again only while its queue is sure to drop the duplicate. Otherwise it could run twice.
+3. Only successes are final. A failed member is looked at again, because an operator may have retried it.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple, Self
+
+import msgspec
+
+from raftq.client.producing.outgoing import SentBatch
+from raftq.client.producing.receipts import Receipt, receipt_at
+
+
+class Deduplication(NamedTuple):
+    """How a queue recognizes a duplicate: for this many seconds, and within one of its partitions."""
+
+    window: float
+    partitions: int
+
+
+class Placements(msgspec.Struct, frozen=True):
+    """The receipts of some members. A position alone could be another job's in a queue that is created again."""
+
+    batches: list[SentBatch | None] = []
+    rows: list[tuple[int, int, int, int]] = []
+    """A member, its partition and offset, and the index of its batch."""
+
+    @classmethod
+    def of(cls, receipts: Mapping[int, Receipt]) -> Self:
+        indexes: dict[SentBatch | None, int] = {}
+        rows = []
+        for member, receipt in receipts.items():
+            batch = indexes.setdefault(receipt.sent_batch, len(indexes))
+            rows.append((member, int(receipt.partition), int(receipt.offset), batch))
+        return cls(list(indexes), rows)
+
+    def __post_init__(self) -> None:
+        if any(not 0 <= batch < len(self.batches) for *_, batch in self.rows):
+            raise ValueError("a receipt names no batch")
+
+    def receipts(self) -> dict[int, Receipt]:
+        return {
+            member: receipt_at(partition, offset, self.batches[batch])
+            for member, partition, offset, batch in self.rows
+        }
+
+
+class FailedMember(msgspec.Struct, frozen=True, kw_only=True):
+    """A job of a flow that has ended without success. `reason` is as in `JobFailed`."""
+
+    id: str
+    task: str
+    reason: str
+    error: str = ""
+
+    def __str__(self) -> str:
+        reason = self.reason.replace("_", " ")
+        return f"{self.task} ({self.id}): {reason}: {self.error}".removesuffix(": ")
+
+
+class _Record(msgspec.Struct, frozen=True, kw_only=True, tag=str.lower, omit_defaults=True):
+    """What every record has."""
+
+    plan_at: tuple[int, int] = (0, 0)
+    """The partition and offset of the plan, by which its journal is found to be needless."""
+
+
+class Intent(_Record, frozen=True, kw_only=True):
+    """The unsent members of the present step are about to be sent to these queues."""
+
+    queues: dict[str, Deduplication]
+
+
+class Sent(_Record, frozen=True, kw_only=True):
+    """These members are stored."""
+
+    jobs: Placements
+    is_complete: bool
+    """No other member of the step can have been stored."""
+    problem: str = ""
+    """Why the others were not."""
+
+
+class Succeeded(_Record, frozen=True, kw_only=True):
+    """These members have succeeded. Their results are appended with this record."""
+
+    members: list[int]
+
+
+class Blocked(_Record, frozen=True, kw_only=True):
+    """A worker could not send the present step, and has left the flow to others."""
+
+    problem: str
+
+
+class Died(_Record, frozen=True, kw_only=True):
+    """The flow cannot go on."""
+
+    cause: str
+    failed: list[FailedMember] = []
+    """The first few."""
+
+
+class Reported(_Record, frozen=True, kw_only=True):
+    """The flow's `on_failure` has been dealt with for the last death."""
+
+
+class Retried(_Record, frozen=True, kw_only=True):
+    """The flow goes on after a death."""
+
+    resend: list[int] = []
+    """The members whose jobs cannot be redriven, and so need new ones."""
+    moved: Placements = Placements()
+    """The members that have returned from a dead-letter queue."""
+
+
+class Aborted(_Record, frozen=True, kw_only=True):
+    """No further step may begin."""
+
+
+Record = Intent | Sent | Succeeded | Blocked | Died | Reported | Retried | Aborted
+
+
+class OpenIntent(NamedTuple):
+    """The first intent that no complete send has followed, and the time of the latest."""
+
+    queues: dict[str, Deduplication]
+    first_at: float
+    last_at: float
+
+
+@dataclass(slots=True)
+class FlowState:
+    """How far a flow has come. Times are seconds since 1970."""
+
+    placed: dict[int, Receipt] = field(default_factory=dict)
+    """The members that are sent, and have not succeeded."""
+    succeeded: set[int] = field(default_factory=set)
+    resends: Counter[int] = field(default_factory=Counter)
+    intent: OpenIntent | None = None
+    problem: str = ""
+    """Why the present step is not sent."""
+    blocked_since: float | None = None
+    death: Died | None = None
+    is_reported: bool = False
+    retries: int = 0
+    is_aborted: bool = False
+
+    def apply(self, record: Record, at: float) -> None:
+        """Add a record that was appended at this time."""
+        match record:
+            case Intent():
+                first = self.intent or OpenIntent(record.queues, at, at)
+                self.intent = first._replace(last_at=at)
+            case Sent():
+                self.placed |= record.jobs.receipts()
+                self.problem = record.problem
+                if record.is_complete:
+                    self.intent = None
+                if not record.problem:
+                    self.blocked_since = None
+            case Succeeded():
+                self.succeeded.update(record.members)
+                for member in record.members:
+                    self.placed.pop(member, None)
+            case Blocked():
+                self.problem = record.problem
+                self.blocked_since = self.blocked_since or at
+            case Died():
+                self.death = record
+                self.is_reported = False
+            case Reported():
+                self.is_reported = True
+            case Retried():
+                self._retry(record)
+            case Aborted():
+                self.is_aborted = True
+
+    def _retry(self, record: Retried) -> None:
+        for member in record.resend:
+            self.placed.pop(member, None)
+        self.resends.update(record.resend)
+        self.placed |= record.moved.receipts()
+        self.retries += 1
+        self.death = None
+        self.intent = None  # Whoever retries accepts that a call in doubt may run twice.
+        self.problem = ""
+        self.blocked_since = None
+
+    def unsent(self, members: Iterable[int]) -> list[int]:
+        """Return those of these members that are not known to be stored."""
+        return [each for each in members if each not in self.placed and each not in self.succeeded]
+
+
+def seconds_to_resend(intent: OpenIntent, queues: Mapping[str, Deduplication]) -> float:
+    """Apply rule 2: return the time that a resend may take, or 0 if it could make a second job.
+
+    `queues` are those of the unsent members as they are now. Half a window is left for the send itself.
+    """
+    windows = []
+    for name, now in queues.items():
+        before = intent.queues.get(name, now)
+        if now.partitions != before.partitions:
+            return 0.0
+        windows.append(min(now.window, before.window))
+    half = min(windows) / 2
+    return half if intent.last_at - intent.first_at <= half else 0.0

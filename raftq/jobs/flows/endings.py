@@ -1,0 +1,65 @@
+"""Decides whether a member of a flow has succeeded, by the rules of `raftq.jobs.outcomes`."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from raftq.calls.flows.state import FailedMember
+from raftq.calls.format import Call
+from raftq.client.results import MessageStatus
+from raftq.endings import FORMER_DEAD_LETTERS
+from raftq.jobs.outcomes import Outcome, decode_outcome, latest_outcome, success_of_copy
+
+NO_RECORD: Final = "unknown"
+"""The `state` of the outcome of a member that was acknowledged, but whose result is not stored."""
+
+FORGOTTEN: Final = "forgotten"
+_FORGOTTEN_TEXT: Final = (
+    "raftq has neither the job nor its result: its queue was deleted, or it has ended longer ago "
+    "than results_ttl"
+)
+_ERROR_LENGTH_MAX: Final = 500
+_NAMED_MAX: Final = 3
+
+
+def needs_records(status: MessageStatus) -> bool:
+    """Return whether the log of results could show that a job with this final status has succeeded."""
+    return status.state in {"acked", "unknown"} or status.reason in FORMER_DEAD_LETTERS
+
+
+def ending_of(
+    job_id: str, call: Call, status: MessageStatus, records: Sequence[bytes]
+) -> Outcome | FailedMember:
+    """Return the outcome of a job that has succeeded, or else its failure."""
+    assert call.id is not None
+    own = latest_outcome(records, job_id, call.id)
+    has_failed = own is not None and own.state != "acked"
+    if status.state == "acked" and not has_failed:
+        return own or Outcome(task=call.task, id=job_id, call_id=call.id, state=NO_RECORD)
+    if status.state == "unknown" and own is not None and not has_failed:
+        return own
+    if copy := success_of_copy(records, job_id, call.id):
+        return copy
+    reason, error = status.reason, status.error
+    if own is not None and has_failed:
+        reason, error = reason or own.reason, own.error
+    elif status.state == "unknown":
+        reason, error = FORGOTTEN, _FORGOTTEN_TEXT
+    return FailedMember(id=job_id, task=call.task, reason=reason, error=error[:_ERROR_LENGTH_MAX])
+
+
+def any_success(call: Call, records: Sequence[bytes]) -> Outcome | None:
+    """Return a success of the call at any position."""
+    for record in reversed(records):
+        with suppress(ValueError, RecursionError):  # Another program has written it.
+            outcome = decode_outcome(record)
+            if outcome.state == "acked" and outcome.call_id == call.id:
+                return outcome
+    return None
+
+
+def describe_failures(step: int, failed: Sequence[FailedMember]) -> str:
+    """Return the cause of a flow's death. `step` counts from 0."""
+    named = "; ".join(map(str, failed[:_NAMED_MAX]))
+    more = f"; and {len(failed) - _NAMED_MAX} more" if len(failed) > _NAMED_MAX else ""
+    return f"step {step + 1} has failed: {named}{more}"

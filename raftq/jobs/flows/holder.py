@@ -1,0 +1,228 @@
+"""Receives an application's flows in a worker, and gives each a turn.
+
+Rules:
+1. Flows take no slot, and are no tasks. A task could be isolated after a crash, and occupy the worker
+   that its members need.
+2. No error of a flow ends the worker. One that lacks a grant or the key runs its jobs, and leaves flows to others.
+"""
+
+import asyncio
+import time
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Any, Final
+
+from raftq.calls.flows.journal import Journal
+from raftq.calls.flows.members import by_queue
+from raftq.calls.flows.plan import NewerPlan, decode_plan
+from raftq.calls.format import MalformedTask, decode
+from raftq.calls.ids import JobId
+from raftq.calls.job_logs import lend_key
+from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG
+from raftq.client.borrowed_keys import check_key
+from raftq.client.client import BaseClient
+from raftq.client.consuming.settle import sendable
+from raftq.client.looking import may_exist
+from raftq.client.message import BaseMessage
+from raftq.client.ports import SECOND_US
+from raftq.client.results import QueueSummary
+from raftq.client.waiting import MessageWaits
+from raftq.errors import AccessDenied, QueueNotFound, RaftqError, StaleReceipt
+from raftq.jobs.core.monitor import application_with
+from raftq.jobs.core.queues import TaskQueues
+from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.core.settings import Settings
+from raftq.jobs.definitions import Registry
+from raftq.jobs.flows.cleanup import JournalCleanup
+from raftq.jobs.flows.leases import Lease, Leases, Requeue
+from raftq.jobs.flows.queues import provide_journal
+from raftq.jobs.flows.sending import Targets
+from raftq.jobs.flows.turn import Services, Turn, left_to_others
+from raftq.jobs.outcomes import UNFINISHED
+from raftq.queue_options import DEFAULTS
+from raftq.task_groups import cancel_all
+from raftq.worker.logs import describe, escape, log
+
+NEEDED_GRANTS: Final = (FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG)
+"""A worker takes flows only with `send` and `receive` on each."""
+
+_LOOK_SECONDS: Final = 1.0
+"""How often a worker looks for the queue of flows while there is none."""
+_CHEAP_LOOKS: Final = 60
+"""After this many it asks the leader, in case its own node is cut off."""
+_REFUSED_SECONDS: Final = 10.0
+_CHECK_SECONDS: Final = 10.0
+"""How long the grants and the queues count as checked."""
+_RECEIVE_SECONDS: Final = 5.0
+_VISIBILITY_US: Final[int] = DEFAULTS["visibility_timeout_us"]
+_MEMBERS_LOOK_SECONDS_MAX: Final = 3_600.0
+_LOOKS_PER_RETENTION: Final = 4
+_WARN_EVERY_SECONDS: Final = 600
+
+
+class FlowHolder:
+    """A worker's flows. It runs on the client's thread, and raises no `RaftqError`."""
+
+    def __init__(self, client: BaseClient[Any], settings: Settings, tasks: Registry) -> None:
+        self._client = client
+        self._settings = settings
+        self._application = application_with(settings)
+        self._name = settings.queue(FLOWS_QUEUE)
+        self._queues = TaskQueues(client, settings, partial(tasks.new_queue, settings))
+        self._results = ResultLog(client, self._queues)
+        self._targets = Targets(client, self._queues, tasks)
+        self._waits = MessageWaits(client)
+        self._leases = Leases(client)
+        self._cleanup = JournalCleanup(client, settings)
+        self._loop = asyncio.get_running_loop()
+        self._background: list[asyncio.Task[None]] = []
+        self._is_refused = False
+
+    def start(self) -> None:
+        self._background.append(self._loop.create_task(self._run()))
+
+    async def close(self, seconds: float) -> None:
+        await cancel_all(self._background)
+        await self._leases.close(seconds)
+
+    async def _run(self) -> None:
+        await self._wait_for_queue()
+        for work in self._leases.keep_alive, self._cleanup.run:
+            self._background.append(self._loop.create_task(work()))
+        while True:
+            try:
+                await self._receive_for_a_while()
+            except QueueNotFound:
+                await asyncio.sleep(_LOOK_SECONDS)
+                await self._wait_for_queue()
+            except RaftqError as error:
+                self._is_refused = not error.retriable
+                if self._is_refused:
+                    _warn(f"this worker leaves flows to others: {describe(error)}")
+                await asyncio.sleep(_REFUSED_SECONDS if self._is_refused else _LOOK_SECONDS)
+            except Exception:  # Rule 2.
+                self._is_refused = True
+                log.exception("cannot receive flows")
+                await asyncio.sleep(_REFUSED_SECONDS)
+
+    async def _wait_for_queue(self) -> None:
+        while True:
+            for _ in range(_CHEAP_LOOKS):
+                with suppress(RaftqError):
+                    if await may_exist(self._client, self._name):
+                        return
+                await asyncio.sleep(_LOOK_SECONDS)
+            with suppress(RaftqError):
+                if (await self._client.whoami()).may("receive", self._name):
+                    await self._client.get_queue(self._name)
+                    return
+
+    async def _receive_for_a_while(self) -> None:
+        services, journal = await self._prepare()
+        self._is_refused = False
+        until = self._loop.time() + _CHECK_SECONDS
+        while self._loop.time() < until:
+            room = await self._leases.room()
+            asked_at = self._loop.time()
+            messages = await self._client.receive(
+                self._name,
+                max_messages=room,
+                wait=_RECEIVE_SECONDS,
+                visibility_timeout=self._leases.seconds,
+            )
+            for message in messages:
+                lease = self._leases.add(message, asked_at=asked_at)
+                lease.task = self._loop.create_task(self._take_turn(services, journal, lease))
+                lease.task.add_done_callback(partial(self._end_turn, lease))
+
+    async def _prepare(self) -> tuple[Services, QueueSummary]:
+        """Check the grants, the key and the logs. Returns what a turn needs, and the journal."""
+        client, settings = self._client, self._settings
+        user = await client.whoami()  # A refused request would fill the audit trail.
+        for queue in map(settings.queue, NEEDED_GRANTS):
+            if not user.may("send", queue) or not user.may("receive", queue):
+                raise AccessDenied(f"it needs the permissions send and receive on {queue!r}")
+        flows = await client.get_queue(self._name)
+        is_encrypted = self._application.is_encrypted or bool(flows.config.get("encrypted"))
+        application = self._application._replace(is_encrypted=is_encrypted)
+        journal = await provide_journal(client, application)
+        self._results.forget()
+        results = await self._results.provide([FLOWS_QUEUE])
+        for queue_summary in flows, journal:
+            if queue_summary.config.get("encrypted"):
+                lend_key(client, application, queue_summary.name)
+            check_key(client, queue_summary)
+        visibility_us = flows.config.get("visibility_timeout_us") or _VISIBILITY_US
+        self._leases.seconds = visibility_us / SECOND_US
+        retention = results.config.get("retain_seconds_us", 0) / SECOND_US or settings.results_ttl
+        services = Services(
+            client=client,
+            targets=self._targets,
+            results=self._results,
+            waits=self._waits,
+            look_seconds=min(retention / _LOOKS_PER_RETENTION, _MEMBERS_LOOK_SECONDS_MAX),
+            unknown_task_timeout=settings.unknown_task_timeout,
+        )
+        return services, journal
+
+    def _end_turn(self, lease: Lease, _task: asyncio.Task[None]) -> None:
+        self._leases.remove(lease)
+
+    async def _take_turn(self, services: Services, journal: QueueSummary, lease: Lease) -> None:
+        message = lease.message
+        with suppress(RaftqError):  # The visibility timeout requeues it.
+            try:
+                await self._run_turn(services, journal, lease)
+            except MalformedTask as error:
+                reason = sendable(f"MalformedTask: {error}")
+                await self._client.nack([message], reject=True, reason=reason)
+            except Requeue as requeue:
+                await self._requeue(message, requeue)
+
+    async def _run_turn(self, services: Services, log_of_flows: QueueSummary, lease: Lease) -> None:
+        """Raises: MalformedTask, Requeue."""
+        message = lease.message
+        try:
+            flow = JobId.of(decode(message.body), message)
+            journal = Journal(self._client, self._application, log_of_flows, flow)
+            await Turn(services, journal, decode_plan(message.body), lease).run()
+        except StaleReceipt:
+            return  # Another worker has it now, or it was purged.
+        except (MalformedTask, Requeue):
+            raise
+        except (RaftqError, NewerPlan) as error:
+            raise left_to_others(lease, describe(error)) from error
+        except Exception as error:  # Rule 2.
+            log.exception("cannot run the flow in %r", message)
+            raise left_to_others(lease, describe(error)) from error
+
+    async def _requeue(self, message: BaseMessage, requeue: Requeue) -> None:
+        if requeue.reason:
+            _warn(f"a flow waits for another worker: {requeue.reason}")
+        reason = sendable(requeue.reason)
+        await self._client.nack([message], delay=requeue.seconds, count=False, reason=reason)
+
+    async def has_work(self) -> bool:
+        """Return whether a flow can go on now, so that a burst must too. Raises: RaftqError."""
+        if self._is_refused or not await may_exist(self._client, self._name):
+            return False
+        for queue, members in by_queue(self._leases.awaited()).items():
+            with suppress(QueueNotFound):
+                receipts = [member.receipt for member in members]
+                statuses = await self._client.message_status(queue, receipts)
+                if any(status.state not in UNFINISHED for status in statuses):
+                    return True
+        with suppress(AccessDenied, QueueNotFound):
+            flows = await self._client.describe_queue(self._name)
+            if flows.ready and not flows.config.get("paused"):
+                return True
+        return self._leases.busy > 0
+
+
+def _warn(text: str) -> None:
+    _warn_once(escape(text), time.monotonic() // _WARN_EVERY_SECONDS)
+
+
+@lru_cache(256)
+def _warn_once(text: str, _period: float) -> None:
+    log.warning("%s", text)

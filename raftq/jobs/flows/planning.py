@@ -1,0 +1,90 @@
+"""Turns a call into part of a plan and back, and refuses the calls that would break a flow's guarantee."""
+
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftq.calls.flows.plan import CALLS_MAX, PlannedCall
+from raftq.calls.format import Call, InFlow, encode
+from raftq.errors import InvalidArgument
+from raftq.jobs.core.queues import Outgoing
+from raftq.jobs.definitions import KEEP_RESULT, Definition
+from raftq.jobs.sizes import check_call_size
+from raftq.parsing import parse_duration
+
+_LONGEST_FLOW: Final = InFlow(id="x" * 140, step=CALLS_MAX)
+"""A call gets the id of its flow only when it is sent."""
+
+
+def check_task(task: Definition) -> None:
+    """Refuse a task whose job could be another call's. Raises: InvalidArgument."""
+    for option, value in ("unique", task.unique), ("dedup_id", task.options.dedup_id):
+        if value is not None:
+            raise InvalidArgument(
+                f"{task.name} cannot be part of a flow, because with {option} its job could be an "
+                "earlier one; call it from a task without that option"
+            )
+
+
+def check_queue(outgoing: Outgoing, queue: str, options: Mapping[str, Any]) -> None:
+    """Refuse a call that a queue with these options could not take once.
+
+    Raises: InvalidArgument, MessageTooLarge.
+    """
+    wanted = parse_duration(options.get("dedup_window") or 0, "dedup_window")
+    if not options.get("dedup_window_us") and not wanted:
+        raise InvalidArgument(lacks_window(queue))
+    call = replace(_keeping_result(outgoing.call), flow=_LONGEST_FLOW)
+    check_call_size(outgoing._replace(call=call, body=encode(call)), options)
+
+
+def lacks_window(queue: str) -> str:
+    return (
+        f"the queue {queue!r} has no dedup_window, so a crash could enqueue a flow's call twice; "
+        f"run `raftq queue update {queue} --dedup-window 1d`"
+    )
+
+
+def planned(outgoing: Outgoing) -> PlannedCall:
+    """Return a call as a plan holds it."""
+    call = _keeping_result(outgoing.call)
+    if outgoing.delay is not None:
+        call = replace(call, run_after=None)
+    return PlannedCall(
+        queue=outgoing.queue_name,
+        body=encode(call).decode(),
+        key=outgoing.key,
+        has_declared_key=outgoing.has_declared_key,
+        delay=outgoing.delay,
+        expires=outgoing.expires,
+        argument_names=outgoing.argument_names,
+    )
+
+
+def _keeping_result(call: Call) -> Call:
+    """Make a call store its outcome. A queue forgets an old job at its ack, and then only that tells of it."""
+    return replace(call, options={**(call.options or {}), KEEP_RESULT: True})
+
+
+def outgoing_of(
+    planned_call: PlannedCall, call: Call, *, dedup_id: str | None, headers: dict[str, str] | None
+) -> Outgoing:
+    """Return a planned call, ready to be sent now."""
+    if planned_call.delay is not None:
+        call = replace(call, run_after=time.time() + planned_call.delay)
+    return Outgoing(
+        queue_name=planned_call.queue,
+        call=call,
+        body=encode(call),
+        key=planned_call.key,
+        has_declared_key=planned_call.has_declared_key,
+        may_get_own_key=True,
+        dedup_id=dedup_id,
+        delay=planned_call.delay,
+        expires=planned_call.expires,
+        headers=headers,
+        argument_names=planned_call.argument_names,
+        acks="quorum",
+    )

@@ -1,0 +1,162 @@
+"""An application's queue of flows and its journal. The first flow creates them.
+
+Rules:
+1. Both are encrypted if any of the application's queues is. They hold its arguments and its results.
+2. Nothing of a job in an encrypted queue goes to one of them that is not encrypted.
+"""
+
+import secrets
+import shlex
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftq.calls.flows.plan import FLOW_TASK, Plan, encode_plan
+from raftq.calls.format import Call
+from raftq.calls.job_logs import Application, lend_key
+from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
+from raftq.client.client import BaseClient
+from raftq.client.producing.receipts import Receipt
+from raftq.client.results import QueueSummary
+from raftq.errors import AccessDenied, InvalidArgument, RaftqError
+from raftq.jobs.core.queues import TaskQueues, deserves_second_try, provide_queue
+from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.definitions import KEEP_RESULT
+from raftq.jobs.flows.planning import lacks_window
+from raftq.limits import MAX_MESSAGE_BYTES
+
+_JOURNAL_OPTIONS: Final = {
+    "retain": "log",
+    "index_keys": True,
+    "forget_keys": True,
+    "max_message_bytes": MAX_MESSAGE_BYTES,
+}
+"""It has no retention, because a flow or its dead letter can last for any time. Any result fits."""
+
+CREATE_FLAGS: Final = {
+    FLOWS_QUEUE: "--delivery-limit none --max-message-bytes 4MiB",
+    JOURNAL_LOG: "--retain log --index-keys --forget-keys --max-message-bytes 16MiB",
+}
+
+
+class FlowSender:
+    """Stores plans. Its methods raise `RaftqError`."""
+
+    def __init__(
+        self,
+        client: BaseClient[Any],
+        application: Application,
+        queues: TaskQueues,
+        results: ResultLog,
+    ) -> None:
+        self._client = client
+        self._application = application
+        self._queues = queues
+        self._results = results
+        self._is_prepared_for: set[tuple[str, ...]] = set()
+        """The sets of encrypted queues for which the journal and the log of results were checked."""
+
+    async def send(self, plan: Plan) -> tuple[Call, Receipt]:
+        """Return once the cluster has stored the plan."""
+        call = Call(task=FLOW_TASK, id=secrets.token_hex(16), options={KEEP_RESULT: True})
+        try:
+            return call, await self._send_once(call, plan)
+        except RaftqError as error:
+            self._queues.forget(FLOWS_QUEUE)
+            self._is_prepared_for.clear()
+            if not deserves_second_try(error):
+                raise
+        return call, await self._send_once(call, plan)
+
+    async def _send_once(self, call: Call, plan: Plan) -> Receipt:
+        encrypted = await self._check_members(plan)
+        if encrypted not in self._is_prepared_for:
+            await self._prepare(encrypted)
+            self._is_prepared_for.add(encrypted)
+        if encrypted:  # The client sends to whichever queue has the name now.
+            self._queues.forget(FLOWS_QUEUE)
+        flows = await self._queues.summary(FLOWS_QUEUE)
+        if flows.config.get("encrypted"):
+            lend_key(self._client, self._application, flows.name)
+        elif encrypted:
+            raise unencrypted(flows.name, self._application.prefix + encrypted[0])
+        body = encode_plan(call, replace(plan, encrypted_queues=encrypted))
+        return await self._client.send(flows.name, body, acks="quorum")
+
+    async def _check_members(self, plan: Plan) -> tuple[str, ...]:
+        """Create the members' queues, and return the names of the encrypted ones."""
+        calls = [*plan.calls, *filter(None, [plan.on_failure])]
+        encrypted = set(plan.encrypted_queues)
+        keyed = {each.queue: each for each in calls if each.has_declared_key}
+        for name in dict.fromkeys(each.queue for each in calls):
+            with suppress(AccessDenied):  # Only workers need rights on these queues.
+                queue = await self._queues.summary(name)
+                if not queue.config.get("dedup_window_us"):
+                    self._queues.forget(name)  # An operator may give it one.
+                    raise InvalidArgument(lacks_window(queue.name))
+                if name in keyed:
+                    self._queues.require_keys(queue, keyed[name].call.task)
+                if queue.config.get("encrypted"):
+                    encrypted.add(name)
+        return tuple(sorted(encrypted))
+
+    async def _prepare(self, encrypted: Sequence[str]) -> None:
+        """Create the journal first, because workers begin once the queue of flows exists."""
+        application = self._application
+        if encrypted:
+            application = application._replace(is_encrypted=True)
+        with suppress(AccessDenied):  # A sender needs no right to the journal.
+            journal = await provide_journal(self._client, application)
+            if encrypted and not journal.config.get("encrypted"):
+                raise unencrypted(journal.name, application.prefix + encrypted[0])
+        options = self._queues.settings.new_flows_queue(is_encrypted=application.is_encrypted)
+        await _provide(self._client, application, FLOWS_QUEUE, options)
+        with suppress(AccessDenied):
+            await self._results.provide([FLOWS_QUEUE])
+
+
+async def provide_journal(client: BaseClient[Any], application: Application) -> QueueSummary:
+    """Create the journal if it is missing, and return it. Raises: RaftqError."""
+    options = {**_JOURNAL_OPTIONS, "encrypted": application.is_encrypted}
+    journal = await _provide(client, application, JOURNAL_LOG, options)
+    if problem := journal_problem(journal):
+        raise InvalidArgument(f"the journal of flows, {journal.name!r}, {problem}")
+    return journal
+
+
+def journal_problem(journal: QueueSummary) -> str | None:
+    """Say why a log cannot be the journal. A flow that loses its records would begin again."""
+    if not journal.config.get("index_keys") or journal.config.get("retain") != "log":
+        return f"must be created with `{CREATE_FLAGS[JOURNAL_LOG]}`"
+    for option in "retain_seconds", "retain_bytes", "keep_last":
+        if journal.options.get(option):
+            flag = "--" + option.replace("_", "-")
+            return (
+                f"has {option}, which would make flows repeat their steps; remove that with "
+                f"`raftq queue update {journal.name} {flag} 0`"
+            )
+    return None
+
+
+async def _provide(
+    client: BaseClient[Any], application: Application, name: str, options: dict[str, Any]
+) -> QueueSummary:
+    queue = application.prefix + name
+    try:
+        return await provide_queue(client, queue, options)
+    except AccessDenied as error:
+        flags = CREATE_FLAGS[name] + (" --encrypted" if application.is_encrypted else "")
+        raise AccessDenied(
+            f"this user may not use or create {queue!r}; an administrator can grant that, and run "
+            f"`raftq queue create {shlex.quote(queue)} {flags}`"
+        ) from error
+
+
+def unencrypted(holder: str, queue: str) -> InvalidArgument:
+    """Return the error of rule 2."""
+    return InvalidArgument(
+        f"{holder!r} was created without encryption, but the queue {queue!r} is encrypted; once no "
+        f"flow is left, delete {FLOWS_QUEUE} and {JOURNAL_LOG}, or use another queue_prefix"
+    )

@@ -1,0 +1,202 @@
+"""Sends the calls of a flow, each once. It applies the rules of `raftq.calls.flows.state`.
+
+Rules:
+1. A plan reaches only the queues that the worker's application declares. Whoever may store a plan
+   could otherwise use the worker's grants on any queue.
+2. A worker confirms its delivery before each send. One that was paused for longer than the dedup
+   window would otherwise repeat what its successor has sent.
+"""
+
+import asyncio
+import hashlib
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftq.calls.flows.journal import Journal
+from raftq.calls.flows.plan import FLOW_TASK, Plan
+from raftq.calls.flows.state import Deduplication, Intent, Placements, Sent, seconds_to_resend
+from raftq.calls.format import InFlow
+from raftq.client.borrowed_keys import check_key
+from raftq.client.client import BaseClient
+from raftq.client.ports import SECOND_US
+from raftq.client.producing.receipts import Receipt
+from raftq.client.results import QueueSummary
+from raftq.errors import AccessDenied, InvalidArgument, MessageTooLarge, RaftqError
+from raftq.jobs.core.log_access import Grant
+from raftq.jobs.core.queues import Outgoing, TaskQueues
+from raftq.jobs.definitions import Registry
+from raftq.jobs.failure import Failure, with_failure
+from raftq.jobs.flows.leases import Lease
+from raftq.jobs.flows.planning import lacks_window, outgoing_of
+from raftq.jobs.on_failure import room_for_call
+from raftq.task_groups import together
+from raftq.worker.logs import describe
+
+_CALLS_AT_ONCE: Final = 2_500
+"""Preparing more would hold up the worker's client for tens of milliseconds."""
+
+_ABORTED_DELAY_SECONDS: Final = 3_600.0
+"""An aborted flow resends only to learn where its calls are. One that is stored anew must not start."""
+
+_IN_DOUBT: Final = (
+    "its calls may have been sent before a crash, and their queue would no longer drop duplicates. "
+    "A retry sends those without a stored success again"
+)
+
+
+class CannotSend(Exception):
+    """No worker can send the calls."""
+
+
+class Unsent(Exception):
+    """Some calls are not stored, because of `error`."""
+
+    def __init__(self, error: RaftqError) -> None:
+        super().__init__(describe(error))
+        self.error = error
+
+
+class Targets:
+    """The queues to which a worker sends the calls of flows."""
+
+    def __init__(self, client: BaseClient[Any], queues: TaskQueues, tasks: Registry) -> None:
+        self.queues = queues
+        self._client = client
+        self._tasks = tasks
+        self._grants: dict[str, Grant] = {}
+
+    async def check(self, names: Iterable[str], plan: Plan) -> dict[str, QueueSummary]:
+        """Return these queues as they are now, if the worker can send to them. Raises: CannotSend, Unsent."""
+        try:
+            return {name: await self._check(name, plan) for name in dict.fromkeys(names)}
+        except RaftqError as error:
+            raise send_error(error) from error
+
+    async def _check(self, name: str, plan: Plan) -> QueueSummary:
+        if name not in self._tasks.declared_queues():
+            raise AccessDenied(
+                f"the queue {name[:80]!r} is not declared in this worker; import its tasks, or name "
+                "it in Jobs(queues=...)"
+            )
+        in_cluster = self.queues.settings.queue(name)
+        grant = self._grants.setdefault(name, Grant(self._client, "send", in_cluster))
+        if not await grant.is_given():
+            raise AccessDenied(f"this worker lacks the permission send on {in_cluster!r}")
+        if self.queues.is_stale(name) or name in plan.encrypted_queues:
+            self.queues.forget(name)
+        queue = await self.queues.summary(name)
+        if not queue.config.get("dedup_window_us"):
+            self.queues.forget(name)  # An operator may give it one.
+            raise CannotSend(lacks_window(queue.name))
+        if name in plan.encrypted_queues and not queue.config.get("encrypted"):
+            raise CannotSend(f"the queue {queue.name!r} is no longer encrypted")
+        check_key(self._client, queue)
+        return queue
+
+
+def send_error(error: RaftqError) -> CannotSend | Unsent:
+    """Tell an error of the calls from one of this worker, or of the moment."""
+    if isinstance(error, InvalidArgument | MessageTooLarge):
+        return CannotSend(describe(error))
+    return Unsent(error)
+
+
+class FlowCalls:
+    """Sends the calls of one flow. Its methods raise `CannotSend`, `Unsent`, or the journal's `RaftqError`."""
+
+    def __init__(self, targets: Targets, journal: Journal, plan: Plan, lease: Lease) -> None:
+        self._targets = targets
+        self._journal = journal
+        self._plan = plan
+        self._lease = lease
+
+    async def send_step(self, step: int, members: Sequence[int]) -> None:
+        """Send these members, and record their receipts."""
+        names = (self._plan.calls[member].queue for member in members)
+        queues = await self._targets.check(names, self._plan)
+        await self._lease.to_the_end(self._send_step(step, members, _deduplication(queues)))
+
+    async def _send_step(
+        self, step: int, members: Sequence[int], queues: dict[str, Deduplication]
+    ) -> None:
+        journal = self._journal
+        is_resend = journal.state.intent is not None
+        await journal.append(Intent(queues=queues))
+        seconds = None
+        if is_resend:
+            await journal.read()  # Only a read has the times of the cluster's clock.
+            intent = journal.state.intent
+            if intent is None or journal.state.unsent(members) != list(members):
+                return  # Another worker has gone on.
+            seconds = seconds_to_resend(intent, queues)
+            if not seconds:
+                raise CannotSend(_IN_DOUBT)
+        await self._lease.confirm()
+        receipts: dict[int, Receipt] = {}
+        async with asyncio.timeout(seconds):
+            errors = await together(self._send_to(name, step, members, receipts) for name in queues)
+        problems = [error for found in errors for error in found]
+        are_refused = not is_resend and all(each.outcome == "not_applied" for each in problems)
+        await journal.append(
+            Sent(
+                jobs=Placements.of(receipts),
+                is_complete=not problems or are_refused,
+                problem=describe(problems[0]) if problems else "",
+            )
+        )
+        if problems:
+            raise send_error(problems[0])
+
+    async def _send_to(
+        self, queue_name: str, step: int, members: Sequence[int], receipts: dict[int, Receipt]
+    ) -> list[RaftqError]:
+        """Send one queue's members until an error, which later ones of its key must not overtake."""
+        own = [member for member in members if self._plan.calls[member].queue == queue_name]
+        errors = []
+        for start in range(0, len(own), _CALLS_AT_ONCE):
+            part = own[start : start + _CALLS_AT_ONCE]
+            calls = [self._outgoing(step, member) for member in part]
+            results = await self._targets.queues.send_many(queue_name, calls)
+            for member, result in zip(part, results, strict=True):
+                if isinstance(result, RaftqError):
+                    errors.append(result)
+                else:
+                    receipts[member] = result
+            if errors:
+                break
+        return errors
+
+    def _outgoing(self, step: int, member: int) -> Outgoing:
+        state = self._journal.state
+        planned = self._plan.calls[member]
+        if state.is_aborted:
+            planned = replace(planned, delay=_ABORTED_DELAY_SECONDS)
+        call = replace(planned.call, flow=InFlow(id=str(self._journal.flow), step=step))
+        dedup_id = f"{call.id}/{state.resends[member]}"
+        return outgoing_of(planned, call, dedup_id=dedup_id, headers=self._plan.headers)
+
+    async def send_on_failure(self, cause: str) -> None:
+        """Send the call for the present death. Like that of a task, it is rather sent twice than never."""
+        planned = self._plan.on_failure
+        assert planned is not None
+        queues = await self._targets.check([planned.queue], self._plan)
+        death = f"{planned.call.id}/{self._journal.state.retries}"
+        call_id = hashlib.sha256(death.encode(errors="backslashreplace")).hexdigest()[:32]
+        call = replace(planned.call, id=call_id)
+        outgoing = outgoing_of(planned, call, dedup_id=call_id, headers=self._plan.headers)
+        failure = Failure(job_id=str(self._journal.flow), task=FLOW_TASK, error=cause)
+        outgoing = with_failure(outgoing, failure, room_for_call(queues[planned.queue].config))
+        await self._lease.confirm()
+        try:
+            await self._targets.queues.send(outgoing)
+        except RaftqError as error:
+            raise send_error(error) from error
+
+
+def _deduplication(queues: dict[str, QueueSummary]) -> dict[str, Deduplication]:
+    return {
+        name: Deduplication(queue.config["dedup_window_us"] / SECOND_US, queue.partitions)
+        for name, queue in queues.items()
+    }

@@ -1,0 +1,345 @@
+"""Takes one flow as far as it goes. A turn begins with a delivery of the plan, and knows only the journal.
+
+Rules:
+1. A step is judged by its queues, which see every ending. Nothing counts on a member's worker.
+2. A success is copied to the journal well before the log of results drops it.
+3. A death is recorded, then its `on_failure` is sent, and then the plan is rejected. A crash repeats the rest.
+4. What only this worker cannot send is left to others, for `unknown_task_timeout`. Then the flow is dead.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftq.backoff import Backoff
+from raftq.calls.flows.abort import stop_members
+from raftq.calls.flows.journal import Journal, read_results
+from raftq.calls.flows.members import Member, members_of, statuses_of
+from raftq.calls.flows.plan import FLOW_TASK, Plan
+from raftq.calls.flows.state import Blocked, Died, FailedMember, Reported, Retried, Succeeded
+from raftq.calls.log_names import FLOWS_QUEUE
+from raftq.client.client import BaseClient
+from raftq.client.consuming.settle import sendable
+from raftq.client.results import MessageStatus
+from raftq.client.waiting import MessageWaits
+from raftq.endings import REJECTED
+from raftq.errors import AccessDenied, Conflict, RaftqError
+from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.flows.endings import (
+    NO_RECORD,
+    any_success,
+    describe_failures,
+    ending_of,
+    needs_records,
+)
+from raftq.jobs.flows.leases import Lease, Requeue
+from raftq.jobs.flows.queues import unencrypted
+from raftq.jobs.flows.sending import CannotSend, FlowCalls, Targets, Unsent
+from raftq.jobs.outcomes import UNFINISHED, Outcome, decode_outcome, without_shape
+from raftq.limits import MIB
+from raftq.task_groups import together
+from raftq.worker.logs import describe, escape, log
+
+_RETRY_SECONDS: Final = Backoff(first=0.05, limit=15.0)
+_LEFT_SECONDS: Final = Backoff(first=0.1, limit=30.0)
+"""How long a flow that is left to others stays in its queue, by the number of its deliveries."""
+_CANCEL_SECONDS: Final = 30.0
+"""An aborted plan waits this long in its queue, so that no worker takes it before it is cancelled."""
+
+_READS_AT_ONCE: Final = 256
+_APPEND_BYTES: Final = 1 * MIB
+_FAILED_MAX: Final = 20
+
+
+class Services(NamedTuple):
+    """What the turns of one worker share."""
+
+    client: BaseClient[Any]
+    targets: Targets
+    results: ResultLog
+    waits: MessageWaits
+    look_seconds: float
+    """How often the members of a waiting flow are looked at, for rule 2."""
+    unknown_task_timeout: float
+
+
+class _Dead(Exception):
+    """The flow cannot go on."""
+
+    def __init__(self, cause: str, failed: Sequence[FailedMember] = ()) -> None:
+        super().__init__(cause)
+        self.record = Died(cause=cause, failed=list(failed[:_FAILED_MAX]))
+
+
+def left_to_others(lease: Lease, problem: str) -> Requeue:
+    """Return the end of a turn that another worker may be able to take."""
+    return Requeue(_LEFT_SECONDS.pause(lease.message.delivery_count // 2), problem)
+
+
+class Turn:
+    """One delivery of one plan."""
+
+    def __init__(self, services: Services, journal: Journal, plan: Plan, lease: Lease) -> None:
+        self._services = services
+        self._client = services.client
+        self._journal = journal
+        self._plan = plan
+        self._lease = lease
+        self._calls = FlowCalls(services.targets, journal, plan, lease)
+        self._last_result: Outcome | None = None
+
+    async def run(self) -> None:
+        """Return once the plan is settled. Raises: Requeue, or a `RaftqError` that is not retriable."""
+        pauses = _RETRY_SECONDS.pauses()
+        has_rival = False
+        while True:
+            try:
+                await self._journal.read()
+                await self._lease.confirm(is_in_doubt=has_rival)
+                return await self._advance()
+            except Conflict:
+                has_rival = True
+            except TimeoutError:
+                await self._pause(pauses)
+            except RaftqError as error:
+                if not error.retriable:
+                    raise
+                await self._pause(pauses)
+
+    async def _pause(self, pauses: Iterator[float]) -> None:
+        with self._lease.idle():
+            await asyncio.sleep(next(pauses))
+
+    async def _advance(self) -> None:
+        journal = self._journal
+        if journal.state.death is not None and not journal.state.is_aborted:
+            if not await self._is_redriven():
+                return await self._end_dead()
+            await journal.append(Retried())
+        try:
+            for step, members in enumerate(self._plan.steps):
+                while not journal.state.succeeded.issuperset(members):
+                    if journal.state.is_aborted:
+                        return await self._end_aborted(step, members)
+                    await self._work_on(step, members)
+        except _Dead as death:
+            await journal.append(death.record)
+            return await self._end_dead()
+        return await self._end_succeeded()
+
+    async def _is_redriven(self) -> bool:
+        """Return whether every failed member is under way again, as after a redrive of their queues."""
+        state = self._journal.state
+        if not state.is_reported or state.death is None or not state.death.failed:
+            return False
+        members = self._members()
+        statuses = await statuses_of(self._client, members)
+        ended = [each for each in members if statuses[each.number].state not in UNFINISHED]
+        endings = await self._endings(ended, statuses)
+        return not any(isinstance(ending, FailedMember) for ending in endings)
+
+    def _members(self) -> list[Member]:
+        return members_of(self._plan, self._journal.state.placed, self._journal.application.prefix)
+
+    # --- One step ----------------------------------------------------------------------------
+
+    async def _work_on(self, step: int, members: range) -> None:
+        """Send the step, or else wait for some of it. Raises: _Dead."""
+        if self._journal.state.unsent(members):
+            await self._send(step, members)
+            if not self._journal.state.unsent(members) and (sent := self._members()):
+                await self._wait_for_some(sent)
+        elif failed := await self._judge(step):
+            raise _Dead(describe_failures(step, failed), failed)
+
+    async def _send(self, step: int, members: range) -> None:
+        journal = self._journal
+        if self._plan.encrypted_queues and not journal.log.config.get("encrypted"):
+            queue = journal.application.prefix + self._plan.encrypted_queues[0]
+            raise _Dead(str(unencrypted(journal.log.name, queue)))
+        if journal.state.retries:
+            await self._record_earlier_successes(step, journal.state.unsent(members))
+
+        async def send() -> None:
+            if not journal.state.is_aborted and (unsent := journal.state.unsent(members)):
+                await self._calls.send_step(step, unsent)
+
+        try:
+            await self._send_with_retries(send)
+        except CannotSend as error:
+            raise _Dead(f"step {step + 1} cannot be sent: {error}") from None
+
+    async def _send_with_retries(self, send: Callable[[], Awaitable[None]]) -> None:
+        """Apply rule 4. A full queue or an outage is waited for. Raises: CannotSend, Requeue."""
+        pauses = _RETRY_SECONDS.pauses()
+        while True:
+            try:
+                return await send()
+            except Unsent as unsent:
+                if not unsent.error.retriable:
+                    await self._leave_to_others(str(unsent))
+            await self._pause(pauses)
+
+    async def _leave_to_others(self, problem: str) -> None:
+        journal = self._journal
+        if journal.state.blocked_since is None:
+            await journal.append(Blocked(problem=problem))
+        assert journal.state.blocked_since is not None
+        if time.time() - journal.state.blocked_since >= self._services.unknown_task_timeout:
+            raise CannotSend(problem)
+        raise left_to_others(self._lease, problem)
+
+    async def _record_earlier_successes(self, step: int, members: Sequence[int]) -> None:
+        """Keep a retry from repeating a call that has succeeded where the journal could not see it."""
+        for start in range(0, len(members), _READS_AT_ONCE):
+            part = members[start : start + _READS_AT_ONCE]
+            calls = [self._plan.calls[member].call for member in part]
+            records = await together(self._services.results.read(call.id or "") for call in calls)
+            found = zip(part, map(any_success, calls, records), strict=True)
+            await self._record(step, {member: each for member, each in found if each is not None})
+
+    async def _judge(self, step: int) -> list[FailedMember]:
+        """Record the successes so far. Return the failures if all members have ended, or else wait for some."""
+        members = self._members()
+        statuses = await statuses_of(self._client, members)
+        unfinished = [each for each in members if statuses[each.number].state in UNFINISHED]
+        ended = [each for each in members if statuses[each.number].state not in UNFINISHED]
+        failed: list[FailedMember] = []
+        for start in range(0, len(ended), _READS_AT_ONCE):
+            part = ended[start : start + _READS_AT_ONCE]
+            outcomes = {}
+            for member, ending in zip(part, await self._endings(part, statuses), strict=True):
+                if isinstance(ending, FailedMember):
+                    failed.append(ending)
+                else:
+                    outcomes[member.number] = ending
+            await self._record(step, outcomes)
+        if not unfinished:
+            return failed
+        await self._wait_for_some(unfinished)
+        return []
+
+    async def _endings(
+        self, members: Sequence[Member], statuses: Mapping[int, MessageStatus]
+    ) -> list[Outcome | FailedMember]:
+        async def ending(member: Member) -> Outcome | FailedMember:
+            job_id, status = member.id, statuses[member.number]
+            results = self._services.results
+            records = await results.read(job_id.token) if needs_records(status) else []
+            return ending_of(str(job_id), member.planned.call, status, records)
+
+        return await together(map(ending, members))
+
+    async def _record(self, step: int, outcomes: Mapping[int, Outcome]) -> None:
+        """Append successes with their results, in parts that fit one append."""
+        parts: list[dict[int, bytes]] = []
+        room = 0
+        for member, outcome in outcomes.items():
+            result = outcome.encode()
+            if len(result) > room:
+                parts.append({})
+                room = _APPEND_BYTES
+            parts[-1][member] = result
+            room -= len(result)
+        for part in parts:
+            await self._journal.append_results(
+                Succeeded(members=list(part)), step=step, results=part
+            )
+        self._last_result = outcomes.get(len(self._plan.calls) - 1, self._last_result)
+
+    async def _wait_for_some(self, unfinished: Sequence[Member]) -> None:
+        """Wait for the middle member. Whether they run forward or backward, half of them have ended by then."""
+        member = unfinished[len(unfinished) // 2]
+        with self._lease.idle(member), suppress(TimeoutError):
+            async with asyncio.timeout(self._services.look_seconds):
+                await self._services.waits.finished(member.queue, member.receipt)
+
+    # --- The three ends ----------------------------------------------------------------------
+
+    async def _end_succeeded(self) -> None:
+        outcome = self._own_outcome()
+        if self._plan.calls:
+            last = self._last_result or await self._read_last_result()
+            outcome = replace(
+                outcome,
+                value=last.value,
+                is_typed=last.is_typed,
+                shape=last.shape,
+                reason=last.reason,
+                error=last.error,
+                returned_by=last.task,
+            )
+            if last.state == NO_RECORD:
+                return await self._client.ack([self._lease.message])
+        await self._store(outcome)
+        return await self._client.ack([self._lease.message])
+
+    async def _read_last_result(self) -> Outcome:
+        journal, step = self._journal, len(self._plan.step_sizes) - 1
+        results = await read_results(self._client, journal.log.name, journal.flow.token, step)
+        with suppress(IndexError, ValueError):  # Another program has changed the journal.
+            return decode_outcome(results[-1])
+        return replace(self._own_outcome(), state=NO_RECORD)
+
+    async def _end_dead(self) -> None:
+        """Apply rule 3."""
+        journal = self._journal
+        assert journal.state.death is not None
+        cause = journal.state.death.cause
+        if not journal.state.is_reported:
+            if self._plan.on_failure is not None:
+                try:
+                    await self._send_with_retries(partial(self._calls.send_on_failure, cause))
+                except CannotSend as error:
+                    cause = f"its on_failure cannot be sent: {error}; {cause}"
+            await journal.append(Reported())
+        await self._store(self._own_outcome().failed(REJECTED, cause, ""))
+        await self._client.nack([self._lease.message], reject=True, reason=sendable(cause))
+        log.error("the flow %s is dead: %s", escape(str(journal.flow)), escape(cause))
+
+    async def _end_aborted(self, step: int, members: range) -> None:
+        journal = self._journal
+        if journal.state.intent is not None and (unsent := journal.state.unsent(members)):
+            with suppress(CannotSend):  # Nobody can learn where those calls are.
+                await self._send_with_retries(partial(self._calls.send_step, step, unsent))
+        try:
+            await stop_members(journal, self._plan)
+        except AccessDenied as error:
+            log.warning("cannot stop the jobs of an aborted flow: %s", escape(describe(error)))
+        while unfinished := await self._unfinished():
+            await self._wait_for_some(unfinished)
+        await self._client.nack([self._lease.message], delay=_CANCEL_SECONDS, count=False)
+        flow = journal.flow
+        await self._client.cancel(flow.queue, [(flow.partition, flow.offset)], ready=True)
+        log.info("the flow %s is aborted", escape(str(flow)))
+
+    async def _unfinished(self) -> list[Member]:
+        members = self._members()
+        statuses = await statuses_of(self._client, members)
+        return [each for each in members if statuses[each.number].state in UNFINISHED]
+
+    def _own_outcome(self) -> Outcome:
+        message = self._lease.message
+        return Outcome(
+            task=FLOW_TASK,
+            id=str(self._journal.flow),
+            call_id=self._journal.flow.token,
+            sent_at=message.timestamp,
+            queue_id=message.source.target.queue_id,
+            delivery_count=message.delivery_count,
+        )
+
+    async def _store(self, outcome: Outcome) -> None:
+        record = outcome.encode()
+        await self._services.results.write(
+            FLOWS_QUEUE,
+            self._journal.flow.token,
+            record,
+            lambda _: without_shape(record),
+            outcome.encode_short,
+        )
