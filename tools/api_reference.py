@@ -29,7 +29,15 @@ SECTIONS = {
         ),
         *(
             f"raftq.jobs.{name}"
-            for name in ("Batch", "Context", "Failure", "Progress", "Recorded", "RecordedCall")
+            for name in (
+                "Batch",
+                "Context",
+                "Failure",
+                "Flow",
+                "Progress",
+                "Recorded",
+                "RecordedCall",
+            )
         ),
     ],
     "Options": [f"raftq.client.options.{kind}Options" for kind in ("Queue", "Message", "Many")],

@@ -8,6 +8,7 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
     batch        the public `Batch`: collects calls
     flows        the public `Flow`, and what workers do with one
     context      `current` and `Retry`, which a running task uses
+    running      the job that the calling code belongs to
     failure      the public `Failure`: what an `on_failure` learns
     reporting    checks a task's reports of progress
     definitions  checks what a task declares

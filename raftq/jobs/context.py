@@ -1,9 +1,7 @@
 """What a running task can ask and tell its worker."""
 
-from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any
 
 from raftq.calls.progress import Progress
 from raftq.client.blocking.message import BlockingMessage
@@ -12,12 +10,11 @@ from raftq.client.ports import SECOND_US
 from raftq.client.variables import Assignment
 from raftq.errors import InvalidArgument
 from raftq.jobs.failure import Failure
+from raftq.jobs.job import Job, PreviousStep
 from raftq.jobs.reporting import Reporter
+from raftq.jobs.running import running_job
 from raftq.parsing import Duration
-from raftq.worker.logs import describe, log
-
-if TYPE_CHECKING:
-    from raftq.jobs.job import Job, PreviousStep
+from raftq.worker.logs import describe
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,10 +35,10 @@ class Context:
     message: BlockingMessage | None
     failure: Failure | None = None
     _reporter: Reporter = field(default_factory=Reporter, repr=False, compare=False)
-    _previous: "PreviousStep | None" = field(default=None, repr=False, compare=False)
+    _previous: PreviousStep | None = field(default=None, repr=False, compare=False)
 
     @property
-    def previous(self) -> "list[Job[Any]]":
+    def previous(self) -> list[Job[Any]]:
         """In a flow, the jobs of the previous step, in order and with their results; otherwise empty.
 
         The first use waits for one request.
@@ -51,7 +48,7 @@ class Context:
         """
         return [] if self._previous is None else self._previous.jobs()
 
-    async def aprevious(self) -> "list[Job[Any]]":
+    async def aprevious(self) -> list[Job[Any]]:
         """The async form of `previous`, which lets other tasks run meanwhile."""
         return [] if self._previous is None else await self._previous.jobs_async()
 
@@ -107,16 +104,13 @@ class Retry(Exception):
         return f"after {self.delay:g} s{because}"
 
 
-_running: Final = ContextVar[Context]("raftq_job")
-
-
 def current() -> Context:
     """Return the job that the calling task or middleware is running.
 
     Raises:
         InvalidArgument: No job is running here.
     """
-    context = _running.get(None)
+    context: Context | None = running_job.get(None)
     if context is None:
         raise InvalidArgument(
             "no job is running here: the task was called directly, or this is a thread that it has "
@@ -126,23 +120,4 @@ def current() -> Context:
 
 
 def running(context: Context) -> Assignment[Context]:
-    return Assignment(_running, context)
-
-
-def warn_if_waiting_in_task(awaited_task: str, seconds: float | None) -> None:
-    """Called before a wait of at most `seconds` for a result."""
-    context = _running.get(None)
-    if context is not None and seconds != 0:
-        queue = context.id.partition(":")[0]
-        _warn_once(context.task, queue, awaited_task)
-
-
-@lru_cache(1024)
-def _warn_once(task: str, queue: str, awaited_task: str) -> None:
-    log.warning(
-        "the task %r waits for the result() of %r, which can stop the worker of %r: it holds a slot "
-        "that the other job may need, and so can deadlock. Use `jobs.flow()`, or let that job enqueue the next step instead",
-        task,
-        awaited_task,
-        queue,
-    )
+    return Assignment(running_job, context)

@@ -11,10 +11,10 @@ from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
 from raftq.errors import RaftqError
-from raftq.jobs.context import warn_if_waiting_in_task
 from raftq.jobs.core.queues import Outgoing
 from raftq.jobs.definitions import Registry
 from raftq.jobs.outcomes import Ending, result_of
+from raftq.jobs.running import warn_if_waiting_in_task
 from raftq.jobs.values.hints import ANY
 from raftq.parsing import Duration
 

@@ -10,7 +10,6 @@ Rules:
 """
 
 import json
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, Self
@@ -90,7 +89,7 @@ class Journal:
             )
         )
         self._version = receipts[-1].version
-        self.state.apply(record, time.time())
+        self.state.apply(record, now(self.client))
 
 
 async def read_results(client: BaseClient[Any], log: str, token: str, step: int) -> list[bytes]:
@@ -112,6 +111,11 @@ def decode_record(message: BaseMessage) -> Record:
         raise InvalidArgument(
             f"the flow's journal has a record of a later release, or of another program: {error}"
         ) from None
+
+
+def now(client: BaseClient[Any]) -> float:
+    """Return this machine's time, in seconds since 1970."""
+    return client._router.outside.clock.wall() / SECOND_US  # noqa: SLF001 - the simulator replaces it.
 
 
 def stored_at(message: BaseMessage) -> float:

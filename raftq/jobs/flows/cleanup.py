@@ -8,10 +8,9 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Final
 
-from raftq.calls.flows.journal import decode_record, records_key, stored_at
+from raftq.calls.flows.journal import decode_record, now, records_key, stored_at
 from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
 from raftq.client.client import BaseClient
-from raftq.client.ports import SECOND_US
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.core.settings import Settings
@@ -56,8 +55,7 @@ class JournalCleanup:
                 self._journal,
             )
             return
-        clock = self._client._router.outside.clock  # noqa: SLF001 - the simulator replaces it.
-        newest = clock.wall() / SECOND_US - self._seconds
+        newest = now(self._client) - self._seconds
         keys: dict[bytes, None] = {}
         reader = self._client.reader(self._journal, start="earliest", follow=False)
         try:

@@ -8,7 +8,6 @@ Rules:
 """
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -18,7 +17,7 @@ from msgspec.structs import replace
 
 from raftq.backoff import Backoff
 from raftq.calls.flows.abort import stop_members
-from raftq.calls.flows.journal import Journal, read_results
+from raftq.calls.flows.journal import Journal, now, read_results
 from raftq.calls.flows.members import Member, members_of, statuses_of
 from raftq.calls.flows.plan import FLOW_TASK, Plan
 from raftq.calls.flows.state import Blocked, Died, FailedMember, Reported, Retried, Succeeded
@@ -190,7 +189,8 @@ class Turn:
         if journal.state.blocked_since is None:
             await journal.append(Blocked(problem=problem))
         assert journal.state.blocked_since is not None
-        if time.time() - journal.state.blocked_since >= self._services.unknown_task_timeout:
+        blocked_seconds = now(self._client) - journal.state.blocked_since
+        if blocked_seconds >= self._services.unknown_task_timeout:
             raise CannotSend(problem)
         raise left_to_others(self._lease, problem)
 
