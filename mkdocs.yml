@@ -42,6 +42,7 @@ nav:
       - Get a job's result: guide/tasks/results.md
       - Run a task later, or on a schedule: guide/tasks/schedules.md
       - Enqueue many jobs, or after a commit: guide/tasks/batches.md
+      - Run jobs in steps: guide/tasks/flows.md
       - Keep jobs from piling up: guide/tasks/unique.md
       - Cancel a job: guide/tasks/cancelling.md
       - Abort a running job: guide/tasks/aborting.md
@@ -171,6 +172,7 @@ nav:
       - Task behavior: reference/tasks.md
       - The deploy check: reference/deploy-check.md
       - Aborts and progress: reference/aborts.md
+      - Flows: reference/flows.md
       - Views of jobs: reference/job-views.md
       - Client behavior: reference/clients.md
       - The outbox example: reference/outbox.md

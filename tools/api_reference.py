@@ -94,6 +94,7 @@ RETURNED_ONLY = {
     "FederatedConsumer",
     "FederatedProducer",
     "FederatedReceipts",
+    "Flow",
     "Job",
     "PendingReceipt",
     "Producer",

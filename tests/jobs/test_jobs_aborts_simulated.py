@@ -7,55 +7,20 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 import pytest
+from jobs_simulated_worker import dispatcher_of
 from support.server_world import CLIENT_PORT, World
 from support.waiting import until_async
 
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.client import BaseClient
 from raftq.client.consuming.consumer import Consumer
-from raftq.jobs import Aborted, Jobs, current
+from raftq.jobs import Jobs, current
 from raftq.jobs.cluster import ClusterJobs
-from raftq.jobs.handler import JobHandler, WorkerPlan
 from raftq.sim.environment.hardware import Hardware
-from raftq.worker.dispatch import DispatchOptions, JobDispatcher, WorkerStats
-from raftq.worker.jobs import WorkerFacts
-from raftq.worker.logs import describe
-from raftq.worker.shutdown import ShutdownDeadline
 
 pytestmark = pytest.mark.simulation
 
-SLOTS = 8
 ENDLESS = 10**6
-
-
-class Runner:
-    """Runs async tasks on the simulated loop."""
-
-    is_isolated = False
-    free = SLOTS
-
-    def __init__(self, handler):
-        self._handler = handler
-
-    async def open(self, wake, fail):
-        pass
-
-    def start(self, job):
-        return asyncio.ensure_future(self._call(job))
-
-    async def _call(self, job):
-        try:
-            with self._handler.around_job(job.message, job.report):
-                await self._handler(job.message)
-        except (Exception, Aborted) as error:
-            return describe(error)
-        return None
-
-    def stop(self):
-        pass
-
-    async def close(self, seconds):
-        pass
 
 
 class Scenario:
@@ -104,16 +69,7 @@ class Scenario:
         process.spawn(self.work(outside))
 
     async def work(self, outside):
-        client = BaseClient(self.url, BlockingMessage, outside=outside, timeout=5)
-        handler = JobHandler(self.jobs.settings, self.jobs._tasks, WorkerPlan(["default"]))
-        await JobDispatcher(
-            [client.consumer("default", reconnect=True)],
-            Runner(handler),
-            DispatchOptions(SLOTS, None, 1, None, uniform=self.choose.uniform, supervised=handler),
-            WorkerStats(),
-            ShutdownDeadline(1, asyncio.get_running_loop().time),
-            prepare=partial(handler.open, client, WorkerFacts(False, False, None)),
-        ).run()
+        await dispatcher_of(self.jobs, self.url, outside, self.choose).run()
 
     async def finish(self, steps):
         job = await self.enqueue(steps)

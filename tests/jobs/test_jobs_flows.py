@@ -11,10 +11,12 @@ import jobs_world as world
 import pytest
 from jobs_world import working
 from support.waiting import until
+from typer.testing import CliRunner
 
 import raftq
 from raftq.calls.mending import Mending
 from raftq.calls.resolving import find_job
+from raftq.cli.main import app
 from raftq.errors import InvalidArgument, InvalidCall, MessageTooLarge
 from raftq.jobs import JobFailed, Progress, current
 
@@ -423,6 +425,34 @@ def test_an_encrypted_call_is_refused_if_plans_are_not_encrypted(create, prefix)
     jobs = create(encryption_keys={prefix + "secret": bytes(32)})
     with pytest.raises(InvalidArgument, match="without encryption"), jobs.flow() as flow:
         flow.add(jobs.remote("tell", queue="secret"))
+
+
+def test_flows_go_on_after_a_restore(jobs, cluster, client, prefix, tmp_path):
+    def backup(action, *flags):
+        command = ["backup", action, str(tmp_path / "backup"), "--url", cluster.url, *flags]
+        done = CliRunner().invoke(app, command)
+        assert done.exit_code == 0, done.output
+
+    album = Album(jobs)
+    album.broken = {1}
+    dead = album.start(2)
+    later = jobs.task(name="later", queue="later")(lambda: 7)
+    with jobs.flow() as waiting:
+        waiting.add(album.resize, 5)
+        waiting.add(later)
+        waiting.then(album.publish)
+    jobs.worker("default", burst=True).run()
+    backup("create")
+    names = [each.name for each in client.list_queues() if each.name.startswith(prefix)]
+    for name in names:
+        client.delete_queue(name, force=True)
+    backup("restore", *(word for name in names for word in ("--queue", name)))
+    album.broken = set()
+    retry(cluster, dead)
+    with working(jobs):
+        assert waiting.job.result(60) == [50, 7]
+        assert dead.result(60) == [0, 10]
+    assert Counter(album.runs) == {0: 1, 1: 2, 5: 1, "publish": 2}
 
 
 def test_the_testing_mode_runs_flows(jobs):

@@ -18,13 +18,6 @@ from raftq.client.producing.outgoing import SentBatch
 from raftq.client.producing.receipts import Receipt, receipt_at
 
 
-class Deduplication(NamedTuple):
-    """How a queue recognizes a duplicate: for this many seconds, and within one of its partitions."""
-
-    window: float
-    partitions: int
-
-
 class Placements(msgspec.Struct, frozen=True):
     """The receipts of some members. A position alone could be another job's in a queue that is created again."""
 
@@ -73,9 +66,10 @@ class _Record(msgspec.Struct, frozen=True, kw_only=True, tag=str.lower, omit_def
 
 
 class Intent(_Record, frozen=True, kw_only=True):
-    """The unsent members of the present step are about to be sent to these queues."""
+    """The unsent members of the present step are about to be sent."""
 
-    queues: dict[str, Deduplication]
+    window: float
+    """The shortest dedup window of their queues, in seconds."""
 
 
 class Sent(_Record, frozen=True, kw_only=True):
@@ -131,7 +125,7 @@ Record = Intent | Sent | Succeeded | Blocked | Died | Reported | Retried | Abort
 class OpenIntent(NamedTuple):
     """The first intent that no complete send has followed, and the time of the latest."""
 
-    queues: dict[str, Deduplication]
+    window: float
     first_at: float
     last_at: float
 
@@ -157,7 +151,7 @@ class FlowState:
         """Add a record that was appended at this time."""
         match record:
             case Intent():
-                first = self.intent or OpenIntent(record.queues, at, at)
+                first = self.intent or OpenIntent(record.window, at, at)
                 self.intent = first._replace(last_at=at)
             case Sent():
                 self.placed |= record.jobs.receipts()
@@ -199,16 +193,10 @@ class FlowState:
         return [each for each in members if each not in self.placed and each not in self.succeeded]
 
 
-def seconds_to_resend(intent: OpenIntent, queues: Mapping[str, Deduplication]) -> float:
+def seconds_to_resend(intent: OpenIntent, window: float) -> float:
     """Apply rule 2: return the time that a resend may take, or 0 if it could make a second job.
 
-    `queues` are those of the unsent members as they are now. Half a window is left for the send itself.
+    `window` is the shortest of the queues' dedup windows now. Half of it is left for the send itself.
     """
-    windows = []
-    for name, now in queues.items():
-        before = intent.queues.get(name, now)
-        if now.partitions != before.partitions:
-            return 0.0
-        windows.append(min(now.window, before.window))
-    half = min(windows) / 2
+    half = min(intent.window, window) / 2
     return half if intent.last_at - intent.first_at <= half else 0.0

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from raftq.calls.flows.journal import Journal
 from raftq.calls.flows.plan import FLOW_TASK, Plan
-from raftq.calls.flows.state import Deduplication, Intent, Placements, Sent, seconds_to_resend
+from raftq.calls.flows.state import Intent, Placements, Sent, seconds_to_resend
 from raftq.calls.format import InFlow
 from raftq.client.borrowed_keys import check_key
 from raftq.client.client import BaseClient
@@ -116,21 +116,22 @@ class FlowCalls:
         """Send these members, and record their receipts."""
         names = (self._plan.calls[member].queue for member in members)
         queues = await self._targets.check(names, self._plan)
-        await self._lease.to_the_end(self._send_step(step, members, _deduplication(queues)))
+        await self._lease.to_the_end(self._send_step(step, members, queues))
 
     async def _send_step(
-        self, step: int, members: Sequence[int], queues: dict[str, Deduplication]
+        self, step: int, members: Sequence[int], queues: dict[str, QueueSummary]
     ) -> None:
+        window = min(queue.config["dedup_window_us"] for queue in queues.values()) / SECOND_US
         journal = self._journal
         is_resend = journal.state.intent is not None
-        await journal.append(Intent(queues=queues))
+        await journal.append(Intent(window=window))
         seconds = None
         if is_resend:
             await journal.read()  # Only a read has the times of the cluster's clock.
             intent = journal.state.intent
             if intent is None or journal.state.unsent(members) != list(members):
                 return  # Another worker has gone on.
-            seconds = seconds_to_resend(intent, queues)
+            seconds = seconds_to_resend(intent, window)
             if not seconds:
                 raise CannotSend(_IN_DOUBT)
         await self._lease.confirm()
@@ -193,10 +194,3 @@ class FlowCalls:
             await self._targets.queues.send(outgoing)
         except RaftqError as error:
             raise send_error(error) from error
-
-
-def _deduplication(queues: dict[str, QueueSummary]) -> dict[str, Deduplication]:
-    return {
-        name: Deduplication(queue.config["dedup_window_us"] / SECOND_US, queue.partitions)
-        for name, queue in queues.items()
-    }
