@@ -306,6 +306,26 @@ def test_a_send_that_can_never_succeed_makes_the_flow_dead(jobs, client, prefix)
         assert "step 1 cannot be sent: MessageTooLarge" in failure_of(flow.job).error
 
 
+def test_a_result_that_the_journal_cannot_take_does_not_stop_the_flow(jobs, client, prefix):
+    large = jobs.task(name="large")(lambda: "x" * 5_000)
+    reasons = jobs.task(name="reasons")(
+        lambda: [failure_of(job).reason for job in current().previous]
+    )
+    with jobs.flow() as flow:
+        flow.add(large)
+        flow.then(reasons)
+    client.update_queue(prefix + "raftq-journal", max_message_bytes=2_000)
+    with working(jobs):
+        assert flow.job.result(60) == ["unstorable_result"]
+
+
+@pytest.mark.parametrize("option", [{"partitions": 2}, {"retain_seconds": 60}, {"keep_last": 1}])
+def test_a_journal_that_would_lose_a_flow_is_refused(jobs, client, prefix, option):
+    client.create_queue(prefix + "raftq-journal", retain="log", index_keys=True, **option)
+    with pytest.raises(InvalidArgument, match="the journal of flows"):
+        Album(jobs).start(1)
+
+
 def test_a_message_that_is_no_plan_is_a_dead_letter(jobs, client, prefix):
     album = Album(jobs)
     job = album.start(1)

@@ -21,6 +21,7 @@ from raftq.calls.job_logs import lend_key
 from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG
 from raftq.client.borrowed_keys import check_key
 from raftq.client.client import BaseClient
+from raftq.client.compat.older_nodes import lacks_operation
 from raftq.client.consuming.settle import sendable
 from raftq.client.looking import may_exist
 from raftq.client.message import BaseMessage
@@ -97,7 +98,7 @@ class FlowHolder:
                 await self._wait_for_queue()
             except RaftqError as error:
                 self._is_refused = not error.retriable
-                if self._is_refused:
+                if self._is_refused and not lacks_operation(error):  # Such a node has no flows.
                     _warn(f"this worker leaves flows to others: {describe(error)}")
                 await asyncio.sleep(_REFUSED_SECONDS if self._is_refused else _LOOK_SECONDS)
             except Exception:  # Rule 2.
@@ -207,7 +208,7 @@ class FlowHolder:
         if self._is_refused or not await may_exist(self._client, self._name):
             return False
         for queue, members in by_queue(self._leases.awaited()).items():
-            with suppress(QueueNotFound):
+            with suppress(AccessDenied, QueueNotFound):
                 receipts = [member.receipt for member in members]
                 statuses = await self._client.message_status(queue, receipts)
                 if any(status.state not in UNFINISHED for status in statuses):

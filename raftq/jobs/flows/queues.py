@@ -5,9 +5,10 @@ Rules:
 2. Nothing of a job in an encrypted queue goes to one of them that is not encrypted.
 """
 
+import asyncio
 import secrets
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -21,11 +22,15 @@ from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
+from raftq.jobs.core.log_access import Grant
 from raftq.jobs.core.queues import TaskQueues, deserves_second_try, provide_queue
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import KEEP_RESULT
 from raftq.jobs.flows.planning import lacks_window
 from raftq.limits import MAX_MESSAGE_BYTES
+
+_ASK_SECONDS: Final = 2.0
+"""An outage must not hold up `Flow.add` for long."""
 
 _JOURNAL_OPTIONS: Final = {
     "retain": "log",
@@ -57,6 +62,22 @@ class FlowSender:
         self._results = results
         self._is_prepared_for: set[tuple[str, ...]] = set()
         """The sets of encrypted queues for which the journal and the log of results were checked."""
+        self._grants: dict[str, Grant] = {}
+
+    async def current_options(self, queue_name: str) -> Mapping[str, Any] | None:
+        """Return what `TaskQueues.current_options` does, or None if this user may not ask."""
+        with suppress(RaftqError, TimeoutError):
+            async with asyncio.timeout(_ASK_SECONDS):
+                if await self._may_send(queue_name):
+                    return await self._queues.current_options(queue_name)
+        known = self._queues.known(queue_name)
+        return None if known is None else known.config
+
+    async def _may_send(self, queue_name: str) -> bool:
+        """Ask first, because a refusal for each flow would fill the audit trail."""
+        queue = self._application.prefix + queue_name
+        grant = self._grants.setdefault(queue_name, Grant(self._client, "send", queue))
+        return await grant.is_given()
 
     async def send(self, plan: Plan) -> tuple[Call, Receipt]:
         """Return once the cluster has stored the plan."""
@@ -91,7 +112,9 @@ class FlowSender:
         encrypted = set(plan.encrypted_queues)
         keyed = {each.queue: each for each in calls if each.has_declared_key}
         for name in dict.fromkeys(each.queue for each in calls):
-            with suppress(AccessDenied):  # Only workers need rights on these queues.
+            if self._queues.known(name) is None and not await self._may_send(name):
+                continue  # Only workers need rights on these queues.
+            with suppress(AccessDenied):  # It is missing, and a worker may create it.
                 queue = await self._queues.summary(name)
                 if not queue.config.get("dedup_window_us"):
                     self._queues.forget(name)  # An operator may give it one.
@@ -128,8 +151,9 @@ async def provide_journal(client: BaseClient[Any], application: Application) -> 
 
 def journal_problem(journal: QueueSummary) -> str | None:
     """Say why a log cannot be the journal. A flow that loses its records would begin again."""
-    if not journal.config.get("index_keys") or journal.config.get("retain") != "log":
-        return f"must be created with `{CREATE_FLAGS[JOURNAL_LOG]}`"
+    is_keyed_log = journal.config.get("index_keys") and journal.config.get("retain") == "log"
+    if not is_keyed_log or journal.partitions > 1:
+        return f"must be created with one partition and `{CREATE_FLAGS[JOURNAL_LOG]}`"
     for option in "retain_seconds", "retain_bytes", "keep_last":
         if journal.options.get(option):
             flag = "--" + option.replace("_", "-")

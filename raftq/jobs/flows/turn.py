@@ -27,7 +27,7 @@ from raftq.client.consuming.settle import sendable
 from raftq.client.results import MessageStatus
 from raftq.client.waiting import MessageWaits
 from raftq.endings import REJECTED
-from raftq.errors import AccessDenied, Conflict, RaftqError
+from raftq.errors import AccessDenied, Conflict, MessageTooLarge, RaftqError
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.flows.endings import (
     NO_RECORD,
@@ -39,6 +39,7 @@ from raftq.jobs.flows.endings import (
 from raftq.jobs.flows.leases import Lease, Requeue
 from raftq.jobs.flows.queues import unencrypted
 from raftq.jobs.flows.sending import CannotSend, FlowCalls, Targets, Unsent
+from raftq.jobs.on_failure import room_for_call
 from raftq.jobs.outcomes import UNFINISHED, Outcome, decode_outcome, without_shape
 from raftq.limits import MIB
 from raftq.task_groups import together
@@ -239,8 +240,12 @@ class Turn:
         """Append successes with their results, in parts that fit one append."""
         parts: list[dict[int, bytes]] = []
         room = 0
+        size_max = room_for_call(self._journal.log.config)
         for member, outcome in outcomes.items():
             result = outcome.encode()
+            if len(result) > size_max:
+                error = MessageTooLarge("it exceeds the max_message_bytes of the journal of flows")
+                result = outcome.encode_short(error)
             if len(result) > room:
                 parts.append({})
                 room = _APPEND_BYTES
