@@ -16,6 +16,8 @@ from raftq.queue.config import _PREDICTABLE_OPTIONS, QueueConfig
 from raftq.queue.consuming import deliver, overdue, predictions
 from raftq.queue.replies import Delivered, Settled
 
+TASK_QUEUE = {"priorities": 3, "dedup_window": 60}
+
 
 def publish(world, count=1, *, size=10, partition=0, **options):
     body = encode([b"x" * size] * count, queue=QUEUE, partition=partition, **options)
@@ -78,17 +80,44 @@ def test_an_ack_and_a_delivery_from_a_backlog_are_predicted():
 @pytest.mark.parametrize(
     "options",
     [
-        {"ordering": "key"}, {"ordering": "timestamp"}, {"priorities": 2}, {"delay": 1},
-        {"message_ttl": 5}, {"max_messages": 9}, {"max_bytes": 9_000_000}, {"dedup_window": 5},
-        {"encrypted": True},
+        {"ordering": "key"}, {"ordering": "timestamp"}, {"delay": 1}, {"message_ttl": 5},
+        {"max_messages": 9}, {"max_bytes": 9_000_000}, {"encrypted": True}, {"fair": True},
+        {"priorities": 2, "delivery_rate": 5}, {"priorities": 2, "max_in_flight": 5},
     ],
     ids=str,
 )  # fmt: skip
 def test_other_options_are_not_predicted(options):
-    world = World(**options)
+    world = World(configure=False)
+    world.apply(encode_activate_level(FEATURE_LEVEL))
+    world.configure(**options)
     world.publish()
     assert run(world, deliver_to(taker(Client(world))))[0] is None
     assert run(world, publish(world))[0] is None
+
+
+@pytest.mark.parametrize("priority", [0, 1, 2, 200])
+def test_a_lone_job_of_any_priority_is_predicted(priority):
+    world = World(**TASK_QUEUE)
+    job = publish(world, priority=priority)
+    predicted, replies = run(world, job, deliver_to(taker(Client(world), 10)))
+    assert predicted == replies
+
+
+def test_a_choice_between_priorities_is_not_predicted():
+    world = World(**TASK_QUEUE)
+    worker = Client(world)
+    jobs = [publish(world, priority=priority) for priority in (0, 2)]
+    assert run(world, *jobs, deliver_to(taker(worker)))[0] is None
+    # The first job still waits, and has a lower priority than the new one.
+    assert run(world, publish(world, priority=1), deliver_to(taker(worker)))[0] is None
+
+
+def test_a_job_that_may_be_a_duplicate_is_not_predicted():
+    world = World(**TASK_QUEUE)
+    worker = Client(world)
+    for _ in range(2):
+        job = publish(world, dedup_hashes=[b"same" * 4])
+        assert run(world, job, deliver_to(taker(worker)))[0] is None
 
 
 def test_an_option_is_predictable_only_if_it_is_listed():
@@ -114,9 +143,10 @@ def test_other_commands_and_repeated_requests_are_not_predicted():
 class RandomEntries:
     """Entries that are mostly predictable, between commands that disturb the state."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, config):
         self.random = Random(seed)
-        self.world = World(partitions=1 + seed % 3, visibility_timeout=20)
+        self.world = World(partitions=1 + seed % 3, visibility_timeout=20, **config)
+        self.priorities = config.get("priorities", 1)
         if seed % 2:
             self.world.apply(encode_activate_level(FEATURE_LEVEL))
         self.clients = [Client(self.world) for _ in range(3)]
@@ -137,6 +167,11 @@ class RandomEntries:
         for _ in range(random.choice((0, 1, 1, 2))):
             options = random.choice([{}] * 20 + [{"delay_us": SECOND}, {"ttl_us": 3 * SECOND}])
             count, size = random.choice((1, 1, 2, 5)), random.choice((0, 10, 300))
+            if self.priorities > 1:
+                count = random.choice((1, 1, 1, count))
+                options = {**options, "priority": random.randrange(self.priorities)}
+                if random.random() < 0.1:
+                    options["dedup_hashes"] = [b"%16d" % random.randrange(5) for _ in range(count)]
             partition = random.choice(partitions)
             entry.append(publish(world, count, size=size, partition=partition, **options))
         takers = random.choices(self.clients, k=random.choice((1, 1, 2)))
@@ -173,7 +208,7 @@ class RandomEntries:
             world.operate(commands.encode_purge)
         elif kind == 4:
             client.release()
-        elif kind < 9:
+        elif kind < (9 if self.priorities == 1 else 25):  # Only a lone job is predicted.
             while isinstance(found := client.receive(100), list) and found:
                 for delivery in found:
                     client.ack(delivery)
@@ -182,10 +217,11 @@ class RandomEntries:
 @pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 60))]
 )
-def test_random_entries_are_predicted_exactly_or_not_at_all(seed, monkeypatch):
+@pytest.mark.parametrize("config", [{}, TASK_QUEUE], ids=["plain", "tasks"])
+def test_random_entries_are_predicted_exactly_or_not_at_all(seed, config, monkeypatch):
     for module in (deliver, overdue, predictions) if seed % 5 == 3 else ():
         monkeypatch.setattr(module, "MAX_IN_FLIGHT_MESSAGES", 20)
-    entries, seen = RandomEntries(seed), Counter()
+    entries, seen = RandomEntries(seed, config), Counter()
     for _ in range(250):
         entries.disturb()
         predicted, replies = run(entries.world, *entries.entry())

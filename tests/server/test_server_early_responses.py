@@ -6,6 +6,7 @@ import pytest
 from support.server_world import World, bodies_of
 
 from raftq.errors import ConnectionFailed
+from raftq.jobs.core.settings import Settings
 from raftq.queue.machine import QueueMachine
 from raftq.server.connection.writer import ResponseWriter
 from raftq.sim.faults.mutations import planted
@@ -113,7 +114,7 @@ def test_a_cancelled_receive_is_told_what_it_got(world):
 
 
 def test_a_queue_with_other_options_is_answered_after_applying(world):
-    site = Site(world, priorities=3)
+    site = Site(world, ordering="key")
     heard = site.wait()
     site.publish()
     assert bodies_of(site.worker.delivered(heard)) == [b"job"]
@@ -121,9 +122,10 @@ def test_a_queue_with_other_options_is_answered_after_applying(world):
 
 
 @pytest.mark.parametrize(("partitions", "workers"), [(1, 1), (1, 5), (6, 20)])
-def test_jobs_for_waiting_workers_are_answered_early(partitions, workers):
+@pytest.mark.parametrize("priorities", [1, 3])
+def test_jobs_for_waiting_workers_are_answered_early(partitions, workers, priorities):
     with World(groups=1) as world:
-        site = Site(world, partitions=partitions)
+        site = Site(world, partitions=partitions, priorities=priorities)
         handled = []
 
         async def work(client):
@@ -135,8 +137,8 @@ def test_jobs_for_waiting_workers_are_answered_early(partitions, workers):
         async def scenario(client):
             tasks = [asyncio.create_task(work(client)) for _ in range(workers)]
             await asyncio.sleep(1)
-            for _ in range(JOBS):
-                await client.send("q", b"job")
+            for number in range(JOBS):
+                await client.send("q", b"job", priority=number % priorities)
                 await asyncio.sleep(0.01)
             for task in tasks:
                 task.cancel()
@@ -145,6 +147,14 @@ def test_jobs_for_waiting_workers_are_answered_early(partitions, workers):
         world.carry_out(scenario)
         assert handled == [b"job"] * JOBS
         assert (site.predictor.answered, site.predictor.mismatches) == (JOBS, 0)
+
+
+def test_a_queue_with_the_default_options_of_tasks_is_answered_early(world):
+    site = Site(world, **Settings().new_queue("q"))
+    heard = site.wait()
+    site.publish(priority=1)
+    assert bodies_of(site.worker.delivered(heard)) == [b"job"]
+    assert (site.predictor.answered, site.predictor.mismatches) == (1, 0)
 
 
 def test_a_backlog_is_answered_early(world):
