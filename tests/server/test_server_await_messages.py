@@ -1,6 +1,7 @@
 """Waiting for messages to be finished, on simulated nodes. Every bound is far below `WAIT_SECONDS`."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 from support.secured_world import SecuredWorld
@@ -13,6 +14,7 @@ from raftq.server.handlers import awaited
 from raftq.task_groups import cancel_all
 from raftq.wire import cbor
 from raftq.wire import operations as ops
+from raftq.wire.errors import NotLeader
 from raftq.wire.frames import FrameKind
 
 
@@ -279,3 +281,42 @@ def test_only_an_awaited_ack_is_hurried(world):
         began = world.loop.now
         wire.settle(session, queue, delivered, time_us=LAZY_ACK_MICROS)
         assert (world.loop.now - began < LAZY_ACK_MICROS) == is_awaited
+
+
+def test_the_commit_that_ends_a_wait_confirms_the_leadership(world, monkeypatch):
+    wire = world.connect()
+    queue = wire.create("unconfirmed", partitions=1)
+    wire.publish(queue, [b"x"])
+    number = queue["partitions"][0]["group"]
+    session = wire.open_session(number)
+    delivered = wire.receive(session, queue)
+    group = world.group(world.leader(number), number)
+    confirm = Mock(wraps=group.read)
+    monkeypatch.setattr(group, "read", confirm)
+    response = wire.ask(FrameKind.CONTROL, request_for(queue))
+    world.until(lambda: held(world))
+    wire.settle(session, queue, delivered)
+    assert cbor.decode(wire.reply(response)[1])["offsets"] == [0]
+    assert confirm.call_count == 0
+    # No commit follows a request for a message that is already finished.
+    assert cbor.decode(wire.answer(FrameKind.CONTROL, request_for(queue))[1])["offsets"] == [0]
+    assert confirm.call_count == 1
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_a_leader_that_is_cut_off_reports_no_ending(is_finished):
+    with World(groups=1) as world:
+        queue = world.connect().create("q", partitions=1)
+        number = queue["partitions"][0]["group"]
+        leader = world.leader(number)
+        wire = world.connect(leader)
+        wire.publish(queue, [b"x"])
+        session = wire.open_session(number)
+        delivered = wire.receive(session, queue)
+        if is_finished:
+            wire.settle(session, queue, delivered)
+        world.isolate(leader)
+        response = wire.ask(FrameKind.CONTROL, request_for(queue))
+        with pytest.raises(NotLeader):
+            wire.reply(response)
+        assert held(world) == 0

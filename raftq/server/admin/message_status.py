@@ -45,7 +45,7 @@ class AwaitOperation:
     ) -> ops.FinishedMessages:
         """One confirmation is enough, because every later state also arises during the call."""
         offsets = ops.unpack_offsets(fields["offsets"])
-        partition = await _confirmed_partition(call)
+        partition = _partition_to_wait_in(call, fields, offsets) or await _confirmed_partition(call)
         if fields["id"] != partition.queue:
             return {"offsets": offsets, "statuses": [_row(UNKNOWN, 0)] * len(offsets)}
         is_any_finished = any(finished_among(partition, _subscription(partition, fields), offsets))
@@ -59,6 +59,27 @@ class AwaitOperation:
         finished = list(chain.from_iterable(finished_among(partition, subscription, offsets)))
         rows = await _rows(call, partition, subscription, finished)
         return {"offsets": finished, "statuses": rows}
+
+
+def _partition_to_wait_in(
+    call: ServerCall, fields: ops.AwaitMessages, offsets: list[int]
+) -> Partition | None:
+    """Return the partition if the request can wait without confirming the leadership; otherwise None.
+
+    That is so if the whole log is applied and none of the messages is finished. Only an entry that is
+    appended later can then finish one, and its commit is the confirmation. A deposed leader commits
+    nothing, so it cannot report a death from before a redrive. An empty reply claims nothing.
+    """
+    group = call.group
+    if not group.leading or group.applied_index != group.raft.last_index:
+        return None
+    partition = call.machine.partition_state(*call.partition)
+    if partition is None or partition.queue != fields["id"]:
+        return None
+    subscription = partition.subscriptions.get(fields["subscription"])
+    if subscription is None or any(finished_among(partition, subscription, offsets)):
+        return None
+    return partition
 
 
 def _subscription(partition: Partition, fields: ops.OfSubscription) -> Subscription:
