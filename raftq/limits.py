@@ -74,8 +74,11 @@ HOLD_BYTES = 1 * MIB
 """Bytes of pending proposals at which group commit stops waiting for a sync or more proposals."""
 HOLD_MICROS = 5_000
 """Microseconds after which group commit stops waiting for a sync or more proposals."""
-LAZY_ACK_MICROS = 50_000
-"""Microseconds for which a leader holds a consumer's ack, so that it can share a log entry."""
+LAZY_ACK_MICROS = 40_000
+"""Microseconds for which a leader holds a consumer's ack, so that it can share a log entry.
+
+It is below `IDLE_MARK_MICROS`, so that a short job's ack saves every replica the mark of its delivery.
+"""
 STALLED_SYNC_MICROS = 20_000
 """Microseconds in one sync after which writes are queued, so that they cannot block the loop."""
 IDLE_MARK_MICROS = 50_000

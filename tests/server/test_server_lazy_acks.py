@@ -124,6 +124,18 @@ def test_a_delivery_is_written_before_the_other_responses_of_its_entry(world, mo
     assert responses == [FrameKind.DELIVERED, FrameKind.PUBLISHED]
 
 
+def test_the_ack_of_a_short_job_takes_the_place_of_an_idle_mark(world):
+    site = Site(world)
+    site.client.publish(site.queue, [b"x"])
+    world.run(1)
+    before = site.group.log.syncs
+    heard = site.ack(site.client.receive(site.session, site.queue))
+    assert heard == []
+    world.run(1)
+    assert is_settled(heard)
+    assert site.group.log.syncs - before == len(["delivery", "ack", "mark"])
+
+
 def test_the_leader_limits_the_hold(world):
     site = Site(world)
     heard = site.ack(site.deliver(), time_us=2**63 - 1)
