@@ -1,9 +1,16 @@
 """Tells from their statistics which queues may have jobs, and which lack a worker."""
 
-from raftq.calls.log_names import is_application_log
+from typing import Final
+
+from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG, is_application_log
 from raftq.client.administration.stats import QueueStats
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.security.permissions import SYSTEM_QUEUES
+
+NO_WORKER_FOR_FLOWS: Final = (
+    "no worker takes flows; start one of raftq.jobs that is newer than raftq 0.7.0, and has send "
+    f"and receive on the application's {FLOWS_QUEUE}, {JOURNAL_LOG} and {RESULTS_LOG}, and their key"
+)
 
 
 def may_have_jobs(queue: QueueStats) -> bool:

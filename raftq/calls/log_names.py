@@ -3,6 +3,8 @@
 from collections.abc import Iterable
 from typing import Final
 
+from raftq import flow_queues
+
 RESULTS_LOG: Final = "raftq-results"
 ABORTS_LOG: Final = "raftq-aborts"
 PROGRESS_LOG: Final = "raftq-progress"
@@ -18,7 +20,7 @@ APPLICATION_LOGS: Final = (
     JOURNAL_LOG,
 )
 
-FLOWS_QUEUE: Final = "raftq-flows"
+FLOWS_QUEUE: Final = flow_queues.NAME
 """Holds the plans of flows. They are jobs, but they stay in flight for as long as they wait."""
 
 

@@ -5,6 +5,7 @@ Rules:
 2. A scan ends at the offsets at which its queues ended when it began. Jobs that die again at once, and
    senders that keep sending, would otherwise keep it running.
 3. A job in a dead-letter queue is sent to its own queue before it is removed, so a crash cannot lose it.
+4. A flow that has begun is not cancelled. Without its plan, nobody would stop its members.
 """
 
 from collections import Counter, defaultdict
@@ -12,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from raftq.calls.flows.plan import is_flow
+from raftq.calls.flows.overview import has_begun, holds_plan
 from raftq.calls.flows.retry import prepare_retry
 from raftq.calls.forwarded import check_removal, open_return, return_held
 from raftq.calls.ids import JobId
@@ -28,6 +29,7 @@ Action = Literal["retry", "cancel"]
 ACTS_ON: Final[dict[Action, tuple[str, ...]]] = {"retry": ("dead",), "cancel": WAITING}
 
 _CHANGED_TOGETHER: Final = 1_000
+_FLOW_HAS_BEGUN: Final = "the flow has begun, and its jobs would go on; abort it instead"
 
 
 @dataclass(slots=True)
@@ -41,7 +43,7 @@ class Mending:
     missed: int = 0
     """Jobs that were running, or whose state changed before the request arrived."""
     kept: Counter[str] = field(default_factory=Counter)
-    """Jobs that stay in a dead-letter queue because the workers would not get them, by reason."""
+    """By reason, the dead jobs that the workers would not get, or the flows that only an abort stops."""
     by_task: Counter[str] = field(default_factory=Counter)
     """The jobs that were selected."""
     seen_tasks: set[str] = field(default_factory=set)
@@ -94,13 +96,12 @@ class Mending:
             if not self.applies_to(job):
                 self.missed += 1
                 continue
+            if self.action == "cancel" and (reason := await self._why_not_cancel(job)):
+                self.kept[reason] += 1
+                continue
             by_queues[job.place.queue, job.dead_letter_queue].append(job)
             self.by_task[job.call.task] += 1
-            if (
-                self.action == "retry"
-                and not self.dry_run
-                and is_flow(job.place.queue, job.call.task)
-            ):
+            if self.action == "retry" and not self.dry_run and holds_plan(job):
                 await prepare_retry(self.client, job, Mending(self.client, "retry").change)
         new_ids: dict[JobId, JobId] = {}
         for (queue, holder), chosen in by_queues.items():
@@ -119,6 +120,15 @@ class Mending:
                 self.changed += count
                 self.missed += len(part) - count
         return new_ids
+
+    async def _why_not_cancel(self, job: SeenJob) -> str:
+        """Apply rule 4."""
+        try:
+            return (
+                _FLOW_HAS_BEGUN if holds_plan(job) and await has_begun(self.client, job.id) else ""
+            )
+        except AccessDenied as error:
+            return f"the flow may have begun, and its journal cannot be read: {error}"
 
     async def _cancel(self, queue: str, jobs: list[SeenJob]) -> int:
         receipts = [job.held.receipt for job in jobs]
@@ -152,4 +162,5 @@ class Mending:
         }
 
     def describe_kept(self) -> list[str]:
-        return [f"left {counted(count, 'job')} dead: {why}" for why, count in self.kept.items()]
+        state = "dead" if self.action == "retry" else "waiting"
+        return [f"left {counted(count, 'job')} {state}: {why}" for why, count in self.kept.items()]

@@ -7,17 +7,22 @@ from typing import Final
 
 from raftq.calls.aborts import ABORTABLE, abort_log
 from raftq.calls.finding import Story
+from raftq.calls.flows.journal import Journal
+from raftq.calls.flows.overview import FlowOverview, holds_plan, outline, read_overview
+from raftq.calls.flows.plan import NewerPlan, Plan, decode_plan, is_flow
+from raftq.calls.flows.state import FlowState
+from raftq.calls.format import MalformedTask
 from raftq.calls.job_logs import JobRef, find_application
 from raftq.calls.job_queues import lacks_worker
-from raftq.calls.log_names import FAILURES_LOG, logs_named
+from raftq.calls.log_names import FAILURES_LOG, FLOWS_QUEUE, JOURNAL_LOG, logs_named
 from raftq.calls.notes import error_type, read_failure
 from raftq.calls.progress import Progress, progress_log
 from raftq.calls.seen import WAITING, SeenJob
 from raftq.client.client import AsyncClient
-from raftq.errors import RaftqError
+from raftq.errors import AccessDenied, RaftqError
 from raftq.task_groups import together
 
-WHY_STILL_RUNNING: Final = (
+_WHY_STILL_RUNNING: Final = (
     "A plain task stops at its next report, or at once with --processes. "
     "A worker of raftq 0.7.0 or of a federation, or one without a grant for the log of aborts, "
     "lets it finish."
@@ -38,6 +43,8 @@ class Situation:
     progress: Progress | None = None
     is_abort_pending: bool = False
     """Its abort was requested, and it has not stopped yet."""
+    flow: FlowOverview | None = None
+    """Its steps, if it is a flow."""
     problems: list[str] = field(default_factory=list)
     """Why something may be missing, here or in the story."""
 
@@ -57,6 +64,13 @@ class Situation:
         total = "" if self.progress.of is None else f" of {round(self.progress.of, 3)}"
         percent = "" if self.percent is None else f" ({self.percent}%)"
         return f"{round(self.progress.done, 3)}{total}{percent}"
+
+
+def why_still_running(story: Story) -> str:
+    """Say why an aborted job may not have stopped yet."""
+    if is_flow(story.queue, story.task):
+        return f"A flow ends once its jobs have stopped. {_WHY_STILL_RUNNING}"
+    return _WHY_STILL_RUNNING
 
 
 async def read_situation(client: AsyncClient, story: Story) -> Situation:
@@ -84,6 +98,8 @@ async def read_activity(
     """Return only the progress and the pending aborts of some of a queue's jobs."""
     if not jobs:
         return []
+    if all(map(holds_plan, jobs)):
+        return await together(_read_flow(client, job) for job in jobs)
     try:
         application = await find_application(client, queue)
         user = await client.whoami()
@@ -110,6 +126,43 @@ async def read_activity(
         return situation
 
     return await together(map(read, jobs))
+
+
+async def _read_flow(client: AsyncClient, job: SeenJob) -> Situation:
+    """A flow's progress and its abort are in its journal, and not in the logs of other jobs."""
+    try:
+        plan = decode_plan(job.held.message.body)
+        try:
+            return await _read_steps(client, job, plan)
+        except RaftqError as error:
+            problem = f"how far the flow has come is unknown: {error}"
+            return Situation(flow=outline(plan, "unknown"), problems=[problem])
+    except (MalformedTask, NewerPlan) as error:
+        return Situation(problems=[f"the flow's steps cannot be read: {error}"])
+
+
+async def _read_steps(client: AsyncClient, job: SeenJob, plan: Plan) -> Situation:
+    """Raises: RaftqError, MalformedTask."""
+    if job.state == "succeeded":
+        flow = outline(plan, "succeeded")
+        return Situation(flow=flow, progress=flow.progress)
+    log = job.place.queue.removesuffix(FLOWS_QUEUE) + JOURNAL_LOG
+    if not (await client.whoami()).may("receive", log):
+        raise AccessDenied(f"that needs the receive permission on {log}")
+    journal = await Journal.open(client, job.id)
+    has_ended = job.state not in ABORTABLE
+    if has_ended and journal.state == FlowState():  # It never began, or its journal was removed.
+        return Situation(flow=outline(plan, "unknown"))
+    flow = await read_overview(journal, plan, has_succeeded=False)
+    situation = Situation(
+        flow=flow, progress=flow.progress, is_abort_pending=flow.is_aborted and not has_ended
+    )
+    if flow.unasked_queues and not has_ended:
+        queues = ", ".join(flow.unasked_queues)
+        situation.problems.append(
+            f"the present step may be further on; asking for its jobs needs the send permission on {queues}"
+        )
+    return situation
 
 
 async def _location(client: AsyncClient, job: SeenJob) -> str:

@@ -1,23 +1,34 @@
 """Tells a flow's steps, its progress and its failed members."""
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Final, Literal
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal
 
 from raftq.calls.flows.journal import Journal
 from raftq.calls.flows.members import members_of, statuses_of
-from raftq.calls.flows.plan import Plan
+from raftq.calls.flows.plan import NewerPlan, Plan, decode_plan, is_flow
 from raftq.calls.flows.state import FailedMember, FlowState
+from raftq.calls.format import MalformedTask
+from raftq.calls.ids import JobId
 from raftq.calls.progress import Progress
+from raftq.calls.seen import SeenJob, arguments_text
 from raftq.client.administration.message_status import UNFINISHED
+from raftq.client.client import BaseClient
 from raftq.client.results import MessageStatus
-from raftq.errors import AccessDenied
+from raftq.endings import CANCELLED
+from raftq.errors import QueueNotFound
+from raftq.plurals import counted
 
-StepState = Literal["pending", "running", "succeeded", "failed"]
+StepState = Literal["pending", "running", "succeeded", "failed", "aborted", "unknown"]
 
 _FAILED_MAX: Final = 20
+_ROWS_MAX: Final = 20
+"""A longer flow shows only the steps around the present one, so that it fits a screen."""
+_ROWS_BEFORE: Final = 3
+_ROWS_AFTER: Final = 5
+_TASKS_NAMED: Final = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,24 +44,88 @@ class StepOverview:
     failed: int
 
 
+@dataclass(frozen=True, slots=True)
+class StepRow:
+    """One row of a table: a step, or a series of steps with one state."""
+
+    steps: Sequence[StepOverview]
+
+    @property
+    def label(self) -> str:
+        first, last = self.steps[0].number, self.steps[-1].number
+        return str(first) if first == last else f"{first}-{last}"
+
+    @property
+    def state(self) -> StepState:
+        return self.steps[0].state
+
+    @property
+    def tasks(self) -> str:
+        """The first few names. Senders have chosen them, so they need escaping."""
+        names = list(dict.fromkeys(task for step in self.steps for task in step.tasks))
+        named = ", ".join(f"{name:.100}" for name in names[:_TASKS_NAMED])
+        others = len(names) - _TASKS_NAMED
+        return f"{named} and {others:,} more" if others > 0 else named
+
+    @property
+    def counts(self) -> tuple[int, int, int]:
+        """The calls, and those of them that have succeeded and that have failed."""
+        return (
+            sum(step.calls for step in self.steps),
+            sum(step.succeeded for step in self.steps),
+            sum(step.failed for step in self.steps),
+        )
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FlowOverview:
     """What the tools show of a flow."""
 
     steps: list[StepOverview]
-    failed: list[FailedMember]
-    """The first few."""
     on_failure: str | None
     """The name of its task."""
-    problem: str
+    failed: list[FailedMember] = field(default_factory=list)
+    """The first few."""
+    problem: str = ""
     """Why the present step is not sent."""
-    is_aborted: bool
+    is_aborted: bool = False
+    unasked_queues: list[str] = field(default_factory=list)
+    """The user may not ask these for the members' statuses, so the present step may be further on."""
 
     @property
     def progress(self) -> Progress:
         """The calls that have succeeded, of all."""
         done = sum(step.succeeded for step in self.steps)
         return Progress(done, sum(step.calls for step in self.steps))
+
+    @property
+    def rows(self) -> list[StepRow]:
+        """Every step, in a number of rows that a person can read."""
+        steps = self.steps
+        if len(steps) <= _ROWS_MAX:
+            return [StepRow([step]) for step in steps]
+        unfinished = (index for index, step in enumerate(steps) if step.state != "succeeded")
+        present = next(unfinished, len(steps))
+        start = max(present - _ROWS_BEFORE, 0)
+        stop = present + 1 + _ROWS_AFTER
+        parts = [steps[:start], *([step] for step in steps[start:stop]), steps[stop:]]
+        return [StepRow(part) for part in parts if part]
+
+
+def outline(plan: Plan, state: Literal["succeeded", "unknown"]) -> FlowOverview:
+    """Describe a flow without its journal, with all steps in one state. Raises: MalformedTask."""
+    steps = [
+        StepOverview(
+            number=index + 1,
+            state=state,
+            tasks=_tasks_of(plan, members),
+            calls=len(members),
+            succeeded=len(members) if state == "succeeded" else 0,
+            failed=0,
+        )
+        for index, members in enumerate(plan.steps)
+    ]
+    return FlowOverview(steps=steps, on_failure=_on_failure_of(plan))
 
 
 async def read_overview(journal: Journal, plan: Plan, *, has_succeeded: bool) -> FlowOverview:
@@ -59,14 +134,16 @@ async def read_overview(journal: Journal, plan: Plan, *, has_succeeded: bool) ->
     A worker records successes in bulk, so the queues are asked too. A user who may not send to them
     sees only what the journal has.
     """
-    state = journal.state
     if has_succeeded:  # Its journal may have been removed.
-        state = FlowState(succeeded=set(range(len(plan.calls))))
+        return outline(plan, "succeeded")
+    state = journal.state
     members = members_of(plan, state.placed, journal.application.prefix)
-    statuses: dict[int, MessageStatus] = {}
-    with suppress(AccessDenied):
-        statuses = await statuses_of(journal.client, members)
-    failing = [each for each in members if _has_failed(statuses.get(each.number))]
+    user = await journal.client.whoami()  # A refused request would fill the audit trail.
+    queues = dict.fromkeys(member.queue for member in members)
+    unasked = [queue for queue in queues if not user.may("send", queue)]
+    members = [member for member in members if member.queue not in unasked]
+    statuses = await statuses_of(journal.client, members)
+    failing = [each for each in members if _has_failed(statuses[each.number], state)]
     recorded = {each.id: each for each in state.death.failed} if state.death else {}
     failed = [
         recorded.get(str(member.id))
@@ -83,14 +160,55 @@ async def read_overview(journal: Journal, plan: Plan, *, has_succeeded: bool) ->
             _step(plan, index + 1, step, state, statuses) for index, step in enumerate(plan.steps)
         ],
         failed=failed or list(recorded.values()),
-        on_failure=None if plan.on_failure is None else plan.on_failure.call.task,
+        on_failure=_on_failure_of(plan),
         problem=state.problem,
         is_aborted=state.is_aborted,
+        unasked_queues=unasked,
     )
 
 
-def _has_failed(status: MessageStatus | None) -> bool:
-    return status is not None and status.state in {"dead", "discarded"}
+async def has_begun(client: BaseClient[Any], flow: JobId) -> bool:
+    """Return whether a flow may have members, which would outlive its plan. Raises: RaftqError."""
+    with suppress(QueueNotFound):
+        return (await Journal.open(client, flow)).state != FlowState()
+    return False
+
+
+def holds_plan(job: SeenJob) -> bool:
+    return is_flow(job.place.queue, job.call.task)
+
+
+def listed_arguments(job: SeenJob) -> str:
+    """Return the text between a job's parentheses in a list. For a flow, it sums up the plan."""
+    if holds_plan(job):
+        with suppress(MalformedTask, NewerPlan):
+            return _summary(decode_plan(job.held.message.body))
+    return arguments_text(job.call)
+
+
+def _summary(plan: Plan) -> str:
+    calls = counted(len(plan.calls), "call", grouped=True)
+    steps = counted(len(plan.step_sizes), "step", grouped=True)
+    if not plan.calls:
+        return calls
+    first, last = plan.calls[0].call.task, plan.calls[-1].call.task
+    tasks = first if first == last else f"{first} to {last}"
+    return f"{calls} in {steps}: {tasks}"
+
+
+def _on_failure_of(plan: Plan) -> str | None:
+    return None if plan.on_failure is None else plan.on_failure.call.task
+
+
+def _tasks_of(plan: Plan, members: range) -> dict[str, int]:
+    return dict(Counter(plan.calls[member].call.task for member in members))
+
+
+def _has_failed(status: MessageStatus, state: FlowState) -> bool:
+    """A member that the flow's own abort has stopped has not failed."""
+    if state.is_aborted and status.reason == CANCELLED:
+        return False
+    return status.state in {"dead", "discarded"}
 
 
 def _step(
@@ -99,21 +217,25 @@ def _step(
     known = [statuses[member] for member in members if member in statuses]
     recorded = sum(member in state.succeeded for member in members)
     succeeded = recorded + sum(status.state == "acked" for status in known)
+    failed = sum(_has_failed(status, state) for status in known)
     is_present = recorded < len(members) and members.start <= len(state.succeeded)
+    is_unfinished = any(status.state in UNFINISHED for status in known)
     step_state: StepState = "pending"
     if is_present and state.death is not None:
-        is_retrying = any(status.state in UNFINISHED for status in known)
-        step_state = "running" if is_retrying else "failed"
+        step_state = "running" if is_unfinished else "failed"
+        if not known:
+            failed = len(state.death.failed)
     elif succeeded == len(members):
         step_state = "succeeded"
+    elif is_present and state.is_aborted and not is_unfinished:
+        step_state = "aborted"
     elif len(state.unsent(members)) < len(members):
-        has_ended = bool(known) and not any(status.state in UNFINISHED for status in known)
-        step_state = "failed" if has_ended and any(map(_has_failed, known)) else "running"
+        step_state = "failed" if failed and not is_unfinished else "running"
     return StepOverview(
         number=number,
         state=step_state,
-        tasks=dict(Counter(plan.calls[member].call.task for member in members)),
+        tasks=_tasks_of(plan, members),
         calls=len(members),
         succeeded=succeeded,
-        failed=sum(map(_has_failed, known)),
+        failed=failed,
     )

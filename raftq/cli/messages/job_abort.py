@@ -8,7 +8,7 @@ from raftq.calls.aborting import abort_job
 from raftq.calls.aborts import ABORTABLE, WAIT_SECONDS
 from raftq.calls.finding import Story
 from raftq.calls.resolving import find_job
-from raftq.calls.situation import WHY_STILL_RUNNING
+from raftq.calls.situation import why_still_running
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_result
@@ -52,7 +52,7 @@ def abort(
         if story.seen is not None and state in ABORTABLE:
             await abort_job(client, story.seen, seconds=seconds)
             state = (await find_job(client, story.id, None)).state
-        text = _text(story.id, state, servers)
+        text = _text(story, state, servers)
         print_result(as_json, text, id=story.id, state=state, abort_requested=state in ABORTABLE)
         return state
 
@@ -67,12 +67,13 @@ def abort(
         raise typer.Exit(1)
 
 
-def _text(job_id: str, state: str, servers: ServerOptions) -> str:
+def _text(story: Story, state: str, servers: ServerOptions) -> str:
+    job_id = story.id
     if state == "cancelled":
         return f"aborted {job_id}: it is cancelled"
     if state not in ABORTABLE:
         return f"left {job_id}: it has ended first, and its state is {state}"
     return (
-        f"{job_id}: abort requested, still {state}. {WHY_STILL_RUNNING} "
+        f"{job_id}: abort requested, still {state}. {why_still_running(story)} "
         f"Watch it with `{suggested(servers, 'job', 'show', job_id)}`"
     )

@@ -174,6 +174,8 @@ def _print_mending(mending: Mending, skipped: dict[str, str], new_ids: dict[str,
         print_text(f"{old} has left the dead-letter queue, and is now {new}")
     if action == "cancel" and "running" in skipped.values():
         print_text("`raftq job abort` stops a running job")
+    if action == "cancel" and mending.kept:
+        print_text("`raftq job abort` stops a flow together with its jobs")
     if action == "cancel" and "dead" in skipped.values():
         print_text(
             "a dead job does not run again; `raftq dead purge` discards all those of a queue"

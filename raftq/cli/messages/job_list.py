@@ -8,10 +8,11 @@ from typing import Annotated, Final
 
 import typer
 
+from raftq.calls.flows.overview import listed_arguments
 from raftq.calls.job_queues import lacks_worker, may_have_successes, may_hold_messages
 from raftq.calls.scan import FOREIGN_MAX, JobScan, Listing, Selection
 from raftq.calls.schedules import SeenSchedule
-from raftq.calls.seen import LISTED_STATES, STATES, SeenJob, arguments_text
+from raftq.calls.seen import LISTED_STATES, STATES, SeenJob
 from raftq.calls.successes import SuccessList, SuccessSearch, newest_first
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions, choice
@@ -226,7 +227,7 @@ def _print_jobs(jobs: list[SeenJob]) -> None:
         parts = [
             str(job.id),
             f"{job.state:9}",
-            f"{job.call.task}({shortened(arguments_text(job.call))})",
+            f"{job.call.task}({shortened(listed_arguments(job))})",
         ]
         if job.due:
             parts.append(f"due {iso(job.due)}")

@@ -3,12 +3,14 @@
 import json
 from typing import Any, Final
 
+from raftq.calls.job_queues import NO_WORKER_FOR_FLOWS
 from raftq.calls.seen import (
     SeenJob,
     argument_names,
     value_text,
 )
 from raftq.cli.framework.output import plain
+from raftq.flow_queues import holds_flows
 
 _CELL_LENGTH: Final = 100
 
@@ -18,6 +20,8 @@ def shortened(text: str) -> str:
 
 
 def no_worker_text(queue: str) -> str:
+    if holds_flows(queue):
+        return f"{queue}: {NO_WORKER_FOR_FLOWS}"
     return f"the queue {queue} has no worker, so none of its jobs runs"
 
 

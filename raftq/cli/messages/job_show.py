@@ -5,9 +5,13 @@ from dataclasses import asdict
 from datetime import timedelta
 from typing import Annotated, Any, Final
 
+import msgspec
 import typer
 
 from raftq.calls.finding import Story
+from raftq.calls.flows.overview import FlowOverview
+from raftq.calls.flows.plan import is_flow
+from raftq.calls.job_queues import NO_WORKER_FOR_FLOWS
 from raftq.calls.resolving import find_job
 from raftq.calls.seen import (
     argument_names,
@@ -23,6 +27,7 @@ from raftq.cli.framework.options import (
     ServerOptions,
 )
 from raftq.cli.framework.output import iso, print_json, print_text, print_warning
+from raftq.cli.framework.suggestions import suggested
 from raftq.cli.framework.tables import print_table
 from raftq.cli.messages.job_options import (
     QueueOption,
@@ -48,6 +53,8 @@ def show(
 ) -> None:
     """Show a job's task, arguments, state, progress and attempts, and its result or traceback if one is stored.
 
+    For a flow, it shows the steps and the jobs that have failed.
+
     ```
     raftq job show default:0:17:9f3c2a71d0b84e65a1c7f02e6b5d4398
     raftq job show 0/17 --queue default --json
@@ -62,7 +69,7 @@ def show(
     if as_json:
         print_json(_story_map(story, situation))
     else:
-        _print_story(story, situation)
+        _print_story(story, situation, servers)
     for problem in situation.problems:
         print_warning(problem, as_json=as_json)
 
@@ -81,7 +88,30 @@ def _next_attempt_text(due: float | None) -> str:
     return f"in {timedelta(seconds=max(round(due - time.time()), 0))}"
 
 
-def _print_story(story: Story, situation: Situation) -> None:
+def _member_of(story: Story) -> dict[str, Any] | None:
+    """Return the flow that has sent the job, and its step, counted from 1."""
+    flow = story.call and story.call.flow
+    return {"id": flow["id"], "step": flow["step"] + 1} if flow else None
+
+
+def _print_steps(flow: FlowOverview, servers: ServerOptions) -> None:
+    rows: list[tuple[object, ...]] = []
+    for row in flow.rows:
+        calls, *endings = row.counts
+        shown = ["unknown"] * len(endings) if row.state == "unknown" else endings
+        rows.append((row.label, row.state, row.tasks, calls, *shown))
+    print_text("")
+    print_table(("step", "state", "tasks", "calls", "succeeded", "failed"), rows)
+    if not flow.failed:
+        return
+    print_text("")
+    for each in flow.failed:  # Not a table, which would fold the ids.
+        cause = ": ".join(filter(None, (each.reason.replace("_", " "), each.error)))
+        print_text(f"failed: {each.id}  {shortened(each.task)}  {shortened(cause)}")
+    print_text(f"see a job with `{suggested(servers, 'job', 'show', flow.failed[0].id)}`")
+
+
+def _print_story(story: Story, situation: Situation, servers: ServerOptions) -> None:
     job, record = story.seen, story.record
     fields: dict[str, object] = {
         "id": story.id,
@@ -91,11 +121,20 @@ def _print_story(story: Story, situation: Situation) -> None:
         "state": f"{story.state} ({job.cause})" if job and job.cause else story.state,
         "queue": story.queue + (", which has no worker" if situation.lacks_worker else ""),
     }
+    if is_flow(story.queue, story.task):
+        fields["arguments"] = None
+        if situation.lacks_worker:
+            fields["queue"] = f"{story.queue}, and {NO_WORKER_FOR_FLOWS}"
+    if member_of := _member_of(story):
+        fields["flow"] = f"{member_of['id']}, step {member_of['step']}"
     if situation.is_abort_pending:
         fields["state"] = f"{story.state} (abort requested, still {story.state})"
     fields["progress"] = situation.progress_text
     if situation.progress is not None and situation.progress.cursor is not None:
         fields["cursor"] = value_text(situation.progress.cursor)
+    if situation.flow is not None:
+        fields["step not sent"] = situation.flow.problem
+        fields["on failure"] = situation.flow.on_failure
     if job is not None:
         fields["dead-letter queue"] = job.dead_letter_queue
         sent_at = job.held.message.timestamp
@@ -113,6 +152,8 @@ def _print_story(story: Story, situation: Situation) -> None:
     for name, value in fields.items():
         if value:
             print_text(f"{name}: {value}")
+    if situation.flow is not None and situation.flow.steps:
+        _print_steps(situation.flow, servers)
     if job is not None and job.detail.attempts:
         print_text("")
         rows = [
@@ -120,13 +161,22 @@ def _print_story(story: Story, situation: Situation) -> None:
             for number, outcome, each in job.numbered_attempts()
         ]
         print_table(("attempt", "started", "outcome", "error"), rows)
-    elif job is not None and story.state in {"succeeded", "dead"}:
+    elif job is not None and story.state in {"succeeded", "dead"} and situation.flow is None:
         queue, partition, offset = job.place
         print_text(f"attempts: see `raftq queue history {queue} {partition}/{offset}`")
     if record is not None and record.trace:
         print_text("")
         for line in record.trace.rstrip().split("\n"):
             print_text(f"  {line}")
+
+
+def _flow_map(flow: FlowOverview) -> dict[str, Any]:
+    return {
+        "steps": msgspec.to_builtins(flow.steps),
+        "failed": msgspec.to_builtins(flow.failed),
+        "problem": flow.problem,
+        "on_failure": flow.on_failure,
+    }
 
 
 def _story_map(story: Story, situation: Situation) -> dict[str, Any]:
@@ -144,6 +194,8 @@ def _story_map(story: Story, situation: Situation) -> dict[str, Any]:
         "lacks_worker": situation.lacks_worker,
         "progress": situation.progress and strict_json(asdict(situation.progress)),
         "abort_requested": situation.is_abort_pending,
+        "flow": situation.flow and _flow_map(situation.flow),
+        "member_of": _member_of(story),
         "attempts": [asdict(each) for each in job.detail.attempts] if job else [],
         "traceback": record.trace if record else "",
     }

@@ -47,10 +47,11 @@ async def change_all(action: Action, visit: Visit, params: Params) -> str:
 
 
 def _report_kept(mending: Mending) -> None:
-    """Raises: InvalidArgument, which the page shows, if jobs had to stay dead."""
+    """Raises: InvalidArgument, which the page shows, if jobs had to stay as they are."""
     if mending.kept:
-        retried = f"retried {counted(mending.changed, 'job')}"
-        raise InvalidArgument("; ".join([retried, *mending.describe_kept()]))
+        verb = "retried" if mending.action == "retry" else "cancelled"
+        done = f"{verb} {counted(mending.changed, 'job')}"
+        raise InvalidArgument("; ".join([done, *mending.describe_kept()]))
 
 
 def outcome_of(params: Params) -> Context:

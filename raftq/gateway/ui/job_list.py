@@ -19,6 +19,7 @@ from raftq.gateway.ui.visit import Context, Params, Visit
 
 JOBS_PER_PAGE: Final = 50
 _LIST_SECONDS: Final = 3.0
+_ACTIVITY_SECONDS: Final = 10.0
 _OFFSETS: Final = re.compile(r"[0-9]{1,19}(\.[0-9]{1,19})*")
 
 
@@ -49,10 +50,14 @@ async def _held_jobs(scan: JobScan, selection: Selection, params: Params) -> Con
         async with asyncio.timeout(_LIST_SECONDS):
             await scan.fill(found, legs, selection, JOBS_PER_PAGE)
     running = [job for job in found.jobs if job.state == "running"]
-    activity = await read_activity(scan.client, selection.queue, running)
+    activity = {}
+    with suppress(TimeoutError):  # The journals of long flows take a while to read.
+        async with asyncio.timeout(_ACTIVITY_SECONDS):
+            situations = await read_activity(scan.client, selection.queue, running)
+            activity = {job.id: each for job, each in zip(running, situations, strict=True)}
     return {
         "found": found.jobs,
-        "activity": {job.id: each for job, each in zip(running, activity, strict=True)},
+        "activity": activity,
         "search": found,
         "next_page": found.next and found.next._asdict(),
         "is_first": not any(start),

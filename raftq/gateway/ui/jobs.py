@@ -9,7 +9,7 @@ from raftq.calls.job_queues import lacks_worker, may_have_jobs
 from raftq.calls.scan import JobScan
 from raftq.calls.schedules import REMOVED, ScheduleSearch
 from raftq.calls.seen import LISTED_STATES, STATES
-from raftq.calls.situation import WHY_STILL_RUNNING, read_situation
+from raftq.calls.situation import read_situation, why_still_running
 from raftq.client.administration.stats import QueueStats
 from raftq.errors import RaftqError
 from raftq.gateway.ui import pages
@@ -160,5 +160,5 @@ async def job(visit: Visit, params: Params) -> Context:
         "is_unfinished": story.state in ABORTABLE,
         # Any other name would repeat a search of the queues.
         "is_live": story.state in ABORTABLE and params.get("id") == story.id,
-        "why_still_running": WHY_STILL_RUNNING,
+        "why_still_running": why_still_running(story),
     }

@@ -9,6 +9,8 @@ from urllib.parse import quote, urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from raftq.calls.flows.overview import holds_plan, listed_arguments
+from raftq.calls.job_queues import NO_WORKER_FOR_FLOWS
 from raftq.calls.reading import call_in, listed_task
 from raftq.calls.seen import (
     arguments_text,
@@ -18,6 +20,7 @@ from raftq.calls.seen import (
     value_text,
 )
 from raftq.client.filter_text import filter_as_text
+from raftq.flow_queues import holds_flows
 from raftq.gateway.ui.queue_settings import grouped
 from raftq.limits import KIB
 from raftq.plurals import counted
@@ -130,6 +133,7 @@ def _templates(prefix: str) -> Environment:
         utc=_utc,
         from_now=_from_now,
         arguments=arguments_text,
+        listed_arguments=listed_arguments,
         labeled_arguments=labeled_arguments,
         value=value_text,
         sentence=_sentence,
@@ -137,7 +141,10 @@ def _templates(prefix: str) -> Environment:
         split_commands=_split_commands,
     )
     templates.tests["subscription_pattern"] = names_subscription
+    templates.tests["flow"] = holds_plan
+    templates.tests["queue_of_flows"] = holds_flows
     templates.globals.update(
+        NO_WORKER_FOR_FLOWS=NO_WORKER_FOR_FLOWS,
         prefix=prefix,
         queue_url=prefixed_queue_url,
         jobs_url=prefixed_jobs_url,

@@ -1,0 +1,260 @@
+"""Flows on the command line and in the dashboard."""
+
+import json
+import re
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from urllib.parse import unquote
+from uuid import uuid4
+
+import pytest
+from dashboard_support import LOGIN, MARKUP, Visitor
+from gateway_support import Site
+from support.waiting import until
+from typer.testing import CliRunner
+
+import raftq
+from raftq.calls.flows.overview import FlowOverview, StepOverview
+from raftq.cli.main import app
+from raftq.jobs import JobFailed, Jobs
+
+pytestmark = pytest.mark.cluster
+
+NO_WORKER = "no worker takes flows"
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with closing(Site(tmp_path_factory.mktemp("data"), admin_password=LOGIN["password"])) as site:
+        site.visitor = Visitor(site.gateway(client_options=LOGIN)).log_in(**LOGIN)
+        with raftq.Client(site.url, **LOGIN) as site.admin:
+            yield site
+
+
+class Album:
+    """An application with a prefix. A photo in `broken` fails, and one in `slow` waits for `gate`."""
+
+    def __init__(self, site, directory, stack):
+        self.site, self.directory, self.stack = site, directory, stack
+        self.prefix = f"{uuid4().hex[:6]}."
+        self.flows = f"{self.prefix}raftq-flows"
+        self.token = self.user(["send", "receive", "manage"], "*")
+        self.broken, self.slow, self.runs = set(), set(), []
+        self.gate = threading.Event()
+        self.jobs = self.application(self.token)
+
+    def user(self, permissions, *queues):
+        """Return the token of a user who may also receive the jobs."""
+        name = uuid4().hex
+        self.site.admin.create_user(name)
+        self.site.admin.grant(name, ["receive"], queues=f"{self.prefix}default")
+        for queue in queues:
+            self.site.admin.grant(name, permissions, queues=self.prefix + queue)
+        return self.site.admin.create_token(name).secret
+
+    def application(self, token):
+        jobs = Jobs(self.site.url, queue_prefix=self.prefix, token=token)
+        jobs.resize = jobs.task(name="resize", reject_on=ValueError)(self._resize)
+        jobs.publish = jobs.task(name="publish")(self._publish)
+        return self.stack.enter_context(closing(jobs))
+
+    def _resize(self, photo: int) -> None:
+        self.runs.append(photo)
+        if photo in self.slow:
+            self.gate.wait()
+        if photo in self.broken:
+            raise ValueError(f"{MARKUP}\x1b[2J")
+
+    def _publish(self) -> str:
+        return "published"
+
+    def start(self, **options):
+        with self.jobs.flow() as flow:
+            for photo in range(3):
+                flow.add(self.jobs.resize.using(**options), photo)
+            flow.then(self.jobs.publish)
+        return flow.job
+
+    @contextmanager
+    def working(self, jobs=None):
+        worker = (jobs or self.jobs).worker()
+        with ThreadPoolExecutor() as threads:
+            running = threads.submit(worker.run)
+            try:
+                yield
+            finally:
+                self.gate.set()
+                worker.stop()
+                running.result()
+
+    def run(self, *words, token=None):
+        (self.directory / "token").write_text(token or self.token)
+        login = ["--url", self.site.url, "--token-file", str(self.directory / "token")]
+        result = CliRunner().invoke(app, ["job", *words, *login], catch_exceptions=False)
+        assert result.exit_code == 0, result.output
+        return result
+
+    def shown(self, job_id, **options):
+        return json.loads(self.run("show", job_id, "--json", **options).stdout)
+
+    def states(self, job):
+        return [step["state"] for step in self.shown(job.id)["flow"]["steps"]]
+
+    def page(self, job_id):
+        return self.site.visitor.read(f"/ui/jobs/job?id={job_id}")
+
+
+@pytest.fixture
+def album(site, tmp_path, monkeypatch):
+    monkeypatch.setattr("raftq.jobs.flows.holder._LOOK_SECONDS", 0.05)
+    monkeypatch.setattr("raftq.jobs.core.abort_watch._LOOK_SECONDS", 0.05)
+    with ExitStack() as stack:
+        yield Album(site, tmp_path, stack)
+
+
+def wait_for_death(job):
+    with pytest.raises(JobFailed):
+        job.result(60)
+
+
+@pytest.mark.parametrize("way", ["id", "queue", "button"])
+def test_a_dead_flow_names_its_member_and_a_retry_goes_on(album, way):
+    album.broken.add(1)
+    job = album.start()
+    with album.working():
+        wait_for_death(job)
+        shown = album.shown(job.id)
+        [member] = shown["flow"]["failed"]
+        assert (shown["progress"]["done"], shown["progress"]["of"]) == (2, 4)
+        assert album.states(job) == ["failed", "pending"]
+        text = album.run("show", job.id).stdout
+        assert re.search(r"1 +failed +resize +3 +2 +1", text)
+        assert f"raftq job show {member['id']}" in text
+        assert "\x1b" not in text
+        assert MARKUP in album.page(job.id).partition("Failed job")[2]
+        markup = album.site.visitor.get(f"/ui/jobs/job?id={job.id}").text
+        assert MARKUP not in markup
+        assert f"id={member['id']}" in unquote(markup)
+        assert album.shown(member["id"])["member_of"] == {"id": job.id, "step": 1}
+        assert f"flow: {job.id}, step 1" in album.run("show", member["id"]).stdout
+        assert f"Flow {job.id}" in album.page(member["id"])
+        assert "raftq.flow(4 calls in 2 steps: resize to publish)" in album.run("list").stdout
+
+        album.broken.clear()
+        if way == "button":
+            album.site.visitor.post("/ui/jobs/job/retry", id=job.id)
+        else:
+            album.run("retry", *([job.id] if way == "id" else ["--queue", album.flows]))
+        assert job.result(60) == "published"
+    assert sorted(album.runs) == [0, 1, 1, 2]
+    assert album.states(job) == ["succeeded", "succeeded"]
+    assert 'result: "published"' in album.run("show", job.id).stdout
+    assert "published" in album.page(job.id).partition("Result")[2]
+
+
+def test_a_flow_says_that_no_worker_takes_it(album):
+    job = album.start()
+    plain = album.application(album.user(["send", "receive"], "default"))
+    with album.working(plain):
+        assert NO_WORKER in album.run("show", job.id).stdout
+        assert NO_WORKER in album.run("list").stderr
+        assert NO_WORKER in album.page(job.id)
+        assert NO_WORKER in album.site.visitor.read(f"/ui/jobs?queue={album.flows}")
+
+        def timeout_says_so():
+            with pytest.raises(raftq.Timeout) as timeout:
+                job.result(0)
+            return NO_WORKER in str(timeout.value)
+
+        until(timeout_says_so)
+    with album.working():
+        job.result(60)
+        until(lambda: NO_WORKER not in album.run("list", album.flows).stderr)
+        assert NO_WORKER not in album.site.visitor.read(f"/ui/jobs?queue={album.flows}")
+
+
+def test_only_a_flow_that_has_not_begun_is_cancelled(album):
+    begun = album.start(delay="1h")
+    with album.working():
+        until(lambda: album.states(begun) == ["running", "pending"])
+        assert "its state is running" in album.run("run", begun.id).stdout
+    new = album.start()
+    assert "abort it instead" in album.run("cancel", begun.id).stdout
+    refusal = album.site.visitor.post("/ui/jobs/job/cancel", id=begun.id)
+    assert "abort it instead" in refusal.text
+    blind = album.user(["send", "receive"], "raftq-flows")
+    assert "may have begun" in album.run("cancel", begun.id, token=blind).stdout
+    words = ["cancel", "--queue", album.flows, "--task", "raftq.flow", "--json"]
+    counts = json.loads(album.run(*words).stdout)
+    assert (counts["cancelled"], counts["kept"]) == (1, 1)
+    assert album.states(new) == ["unknown", "unknown"]
+
+    assert "it is cancelled" in album.run("abort", begun.id).stdout
+    assert album.site.admin.describe_queue(f"{album.prefix}default").depth == 0
+    assert album.states(begun) == ["aborted", "pending"]
+    assert album.shown(begun.id)["flow"]["failed"] == []
+
+
+def test_a_pending_abort_is_shown(album):
+    album.slow.add(0)
+    job = album.start()
+    with album.working():
+        until(lambda: 0 in album.runs)
+        assert job.abort(timeout=0) is False
+        assert album.shown(job.id)["abort_requested"]
+        assert "A flow ends once its jobs have stopped" in album.page(job.id)
+        listed = album.site.visitor.read(f"/ui/jobs/list?queue={album.flows}")
+        assert "abort requested" in listed
+        assert "4 calls in 2 steps" in listed
+        album.gate.set()
+        until(lambda: album.shown(job.id)["state"] == "cancelled")
+    assert not album.shown(job.id)["abort_requested"]
+
+
+def test_a_step_that_a_worker_cannot_send_says_why(album):
+    job = album.start()
+    token = album.user(["send", "receive"], "raftq-*")
+    with album.working(album.application(token)):
+        until(lambda: "lacks the permission send" in album.shown(job.id)["flow"]["problem"])
+        assert "step not sent: " in album.run("show", job.id).stdout
+        assert "Step not sent" in album.page(job.id)
+
+
+def test_a_user_with_fewer_grants_sees_the_rest(album):
+    job = album.start(delay="1h")
+    with album.working():
+        until(lambda: album.states(job) == ["running", "pending"])
+    result = album.run("show", job.id, token=album.user(["receive"], "raftq-flows"))
+    assert re.search(r"1 +unknown +resize +3", result.stdout)
+    assert f"receive permission on {album.prefix}raftq-journal" in result.stderr
+    result = album.run("show", job.id, token=album.user(["receive"], "*"))
+    assert re.search(r"1 +running +resize +3", result.stdout)
+    assert f"send permission on {album.prefix}default" in result.stderr
+
+
+@pytest.mark.parametrize("plan", ['{"format": 99}', "7"])
+def test_a_plan_that_cannot_be_read_is_still_a_job(album, plan):
+    album.start()
+    body = f'{{"task": "raftq.flow", "id": "x", "plan": {plan}}}'
+    album.site.admin.send(album.flows, body.encode())
+    job_id = f"{album.flows}:0:1:x"
+    assert "steps cannot be read" in album.run("show", job_id).stderr
+    assert "steps cannot be read" in album.page(job_id)
+    assert job_id in album.run("list").stdout
+
+
+@pytest.mark.parametrize("done", [0, 2, 5_000, 9_999, 10_000])
+def test_a_long_chain_has_few_rows_that_cover_every_step(done):
+    states = ["succeeded"] * done + ["running"] + ["pending"] * 10_000
+    steps = [
+        StepOverview(
+            number=at + 1, state=state, tasks={f"t{at}": 1}, calls=1, succeeded=0, failed=0
+        )
+        for at, state in enumerate(states[:10_000])
+    ]
+    rows = FlowOverview(steps=steps, on_failure=None).rows
+    assert len(rows) <= 11
+    assert [step for row in rows for step in row.steps] == steps
+    assert all(step.state == row.state for row in rows for step in row.steps)
+    assert max(len(row.tasks) for row in rows) < 50
