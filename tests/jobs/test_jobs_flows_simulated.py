@@ -112,7 +112,11 @@ class Scenario:
 
     def stop_gracefully(self, name):
         process, dispatcher, task = self.dispatchers[name]
-        process.call(dispatcher.stop)
+
+        async def stop():
+            dispatcher.stop()
+
+        process.spawn(stop())
         self.world.until(task.done, 60)
         self.workers[name].kill()
 
