@@ -140,6 +140,7 @@ def encode_one(
     epoch: int,
     sequence: int,
     time: int,
+    priority: int = 0,
 ) -> bytes:
     """`encode` for a single body, at a quarter of the cost. `time` is microseconds since 1970.
 
@@ -152,7 +153,7 @@ def encode_one(
     head = _CHECKED_STRUCT.pack(
         MAGIC, FORMAT_VERSION, NOT_COMPRESSED, 0, 1, len(payload),
         queue, partition, producer, epoch, length, sequence,
-        time, time, 0, 0, 0, 0, 0, 0, 0, 0,
+        time, time, 0, 0, 0, 0, 0, 0, 0, priority,
     )  # fmt: skip
     return head + checksum(head, payload).to_bytes(8, "little") + payload
 

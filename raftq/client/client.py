@@ -30,6 +30,7 @@ from raftq.client.lifetime import ManagedClient, Resources
 from raftq.client.message import AnyMessage, BaseMessage, Message, Settler, WrapSettler
 from raftq.client.options import ManyOptions, MessageOptions, Start, visibility_us
 from raftq.client.ports import Outside, real_outside
+from raftq.client.producing.direct import DirectProducer
 from raftq.client.producing.many import check_extras
 from raftq.client.producing.producer import DEFAULT_WINDOW, Producer
 from raftq.client.producing.receipts import Receipt, Receipts
@@ -380,6 +381,18 @@ class BaseClient(
         producer = await Producer(self._router, self._times, queue, seconds=self.timeout).open()
         # A concurrent send may have opened one meanwhile.
         return self._producers.setdefault(queue, producer)
+
+    def _lend_producer(self, queue: str) -> DirectProducer | None:
+        """Lend the shared producer of a client that does nothing but send.
+
+        A lent connection is not watched. Sessions, and requests that wait on other connections, must
+        learn at once that a node has gone.
+        """
+        self._router.recall_loans()
+        producer = self._producers.get(queue)
+        if producer is None or self._sessions.by_group or not self._router.is_idle:
+            return None
+        return producer.lend()
 
     async def _replace_producer(
         self, queue: str, old: Producer, missing: QueueNotFound

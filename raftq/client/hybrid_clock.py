@@ -49,6 +49,14 @@ class HybridClock:
         self._last = max(wall, last + 1)
         return self._last
 
+    def now_if_steady(self) -> int | None:
+        """As `now`, for any thread. None unless the wall clock alone gives the time."""
+        wall = self._clock.wall()
+        if not self._last < wall <= self._last + JUMP_MICROS:
+            return None
+        self._last = wall
+        return wall
+
     def wall(self) -> int:
         """The time of the wall clock alone."""
         return self._clock.wall()

@@ -6,6 +6,7 @@ aware `datetime`.
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from functools import lru_cache
 from inspect import cleandoc
 from math import isfinite
 from typing import Any, Final, Literal, NamedTuple, TypedDict, cast
@@ -290,6 +291,19 @@ def read_options(options: Mapping[str, Any], now: int) -> tuple[Extras, Shared]:
 
     Raises: InvalidArgument.
     """
+    priority, acks = options.get("priority"), options.get("acks")
+    if len(options) == 2 and type(priority) is int and type(acks) is str:
+        return _read_priority_and_acks(priority, acks)
+    return _read_options(options, now)
+
+
+@lru_cache(64)
+def _read_priority_and_acks(priority: int, acks: str) -> tuple[Extras, Shared]:
+    """A plain job has only these two options, and their meaning does not depend on the time."""
+    return _read_options({"priority": priority, "acks": acks}, 0)
+
+
+def _read_options(options: Mapping[str, Any], now: int) -> tuple[Extras, Shared]:
     check_names(options, MessageOptions)
     _check_one_time(options)
     extras = Extras(

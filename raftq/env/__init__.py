@@ -11,6 +11,7 @@ simulator (`raftq.sim`). The modules here are the real implementations:
     secret_files                  files with passwords, tokens, keys and certificates
     descriptors, owner            the open-file limit; ownership of files that root creates
     network, streams, tls/        TCP, writes to a connection, and TLS over any network
+    lent_socket                   a connection's socket, for a thread other than the loop's
     resolver                      host names, and their last addresses while DNS is down
     loop, offload                 the event loop, and CPU-bound work off it
     child_sockets                 Unix sockets to a node in a child process

@@ -68,7 +68,7 @@ def refuse_eventlet() -> None:
 RealRLock = _thread.RLock
 """gevent leaves this class alone. A greenlet must not yield while it holds one."""
 thread_id: Callable[[], int] = unpatched("_thread", "get_ident")
-_new_lock: Callable[[], _thread.LockType] = unpatched("_thread", "allocate_lock")
+new_lock: Callable[[], _thread.LockType] = unpatched("_thread", "allocate_lock")
 _start_thread: Callable[..., int] = unpatched("_thread", "start_new_thread")
 _LONGEST_WAIT = None if is_posix() else 0.1
 """On Windows, Ctrl-C does not interrupt the wait for a lock."""
@@ -122,7 +122,7 @@ class Promise(Generic[Result]):
         hub = current_hub()
         # Signal handlers may run in the hub, which cannot yield.
         if hub is None or sys.modules["greenlet"].getcurrent() is hub:
-            lock = _new_lock()
+            lock = new_lock()
             lock.acquire()
             timeout = -1 if seconds is None else max(seconds, 0)
             self._block(partial(_unlock, lock), partial(lock.acquire, True, timeout))

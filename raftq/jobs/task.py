@@ -78,7 +78,7 @@ class Task(Generic[Arguments, Result]):
         """
         outgoing = self._outgoing(args, kwargs)
         backend = self._backend()
-        return Job(backend.run(backend.send(outgoing)), backend, self._tasks)
+        return Job(backend.send_blocking(outgoing), backend, self._tasks)
 
     async def aenqueue(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Job[Result]:
         """The async form of `enqueue`. It works on any event loop.

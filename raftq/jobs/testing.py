@@ -404,6 +404,9 @@ class RecordingBackend:
         jobs = self._flows[flow["id"]].steps[flow["step"] - 1]
         return [EndedJob(job.outcome) for job in jobs if job.outcome is not None]
 
+    def send_blocking(self, outgoing: Outgoing) -> _RecordedJob:
+        return self.run(self.send(outgoing))
+
     async def send(self, outgoing: Outgoing) -> _RecordedJob:
         self.check_size(outgoing)
         if outgoing.unique is not None:

@@ -1,6 +1,6 @@
 """Runs an asynchronous client on a private event-loop thread.
 
-Library code runs only on that thread: a coroutine goes in and a finished result comes back.
+A coroutine goes in and a finished result comes back. Only `lone_sends.py` uses the client on another thread.
 """
 
 import asyncio
@@ -97,6 +97,8 @@ class Bridge:
         self._is_stopping = False
         self._submitting = RealRLock()
         """Orders every call before the shutdown, which cancels it. Reentrant for signal handlers."""
+        self.calls = 0
+        """How many calls were submitted."""
         self.abandoned: set[object] = set()
         """Interrupted calls whose results the loop has yet to take back."""
         self._loop = private_loop()
@@ -120,6 +122,11 @@ class Bridge:
     @property
     def is_running(self) -> bool:
         return self._has_thread and not self._is_stopping and not self._thread.ended.is_done
+
+    @property
+    def takes_calls(self) -> bool:
+        """Whether the current thread may submit a call."""
+        return self.is_running and not self._thread.is_current
 
     @property
     def _has_thread(self) -> bool:
@@ -172,11 +179,12 @@ class Bridge:
 
     def _submit(self, call: _Call[Result]) -> bool:
         """Return whether the loop will start the call."""
-        if not self.is_running or self._thread.is_current:
+        if not self.takes_calls:
             return False
         with self._submitting:
             is_submitted = not self._is_stopping
             if is_submitted:
+                self.calls += 1
                 self._loop.call_soon_threadsafe(call.start)
         return is_submitted
 

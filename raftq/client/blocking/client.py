@@ -10,10 +10,12 @@ from functools import partial
 from types import TracebackType
 from typing import Generic, Self, TypeVar, Unpack
 
+from raftq.batch import Headers
 from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.api import ClientOptions
 from raftq.client.blocking.bridge import Bridge, process_lock
 from raftq.client.blocking.consumer import BlockingConsumer
+from raftq.client.blocking.lone_sends import LoneSends
 from raftq.client.blocking.message import BlockingMessage, BridgedSettler, requeue_missed
 from raftq.client.blocking.producer import BlockingProducer
 from raftq.client.blocking.reader import BlockingReader
@@ -29,6 +31,9 @@ from raftq.client.blocking.wrappers import (
 from raftq.client.client import AsyncClient, BaseClient
 from raftq.client.lifetime import ManagedClient, close_options
 from raftq.client.message import WrapSettler
+from raftq.client.options import MessageOptions
+from raftq.client.producing.direct import OneMessage
+from raftq.client.producing.receipts import Receipt
 from raftq.errors import ConnectionFailed, InvalidArgument
 
 AnyClient = TypeVar("AnyClient", bound=ManagedClient)
@@ -116,6 +121,7 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
     @with_signature(AsyncClient.__init__)
     def __init__(self, url: str | None = None, **options: Unpack[ClientOptions]) -> None:
         super().__init__(partial(BaseClient, url, BlockingMessage, **options))
+        self._lone_sends = LoneSends(self._inner)
 
     @property
     def cluster(self) -> BlockingClusterAdmin:
@@ -128,7 +134,23 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
     reader = blocking_factory(AsyncClient.reader, BlockingReader)
     transaction = blocking_factory(AsyncClient.transaction, BlockingTransaction)
 
-    send = blocking(AsyncClient.send)
+    @documented_by(AsyncClient.send)
+    def send(
+        self,
+        queue: str,
+        body: bytes,
+        *,
+        key: bytes | None = None,
+        headers: Headers | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> Receipt:
+        bridge = self._bridge
+        message = partial(OneMessage, body, key, headers, options)
+        receipt = self._lone_sends.send(bridge, queue, message)
+        if receipt is not None:
+            return receipt
+        return bridge.run(self._inner.send(queue, body, key=key, headers=headers, **options))
+
     send_many = blocking(AsyncClient.send_many)
     append = blocking(AsyncClient.append)
     trim = blocking(AsyncClient.trim)

@@ -41,24 +41,30 @@ That is an ordinary gap: later batches are appended after what survived.
 While the group is dead, the producer may move batches to another partition, but only if every
 attempt was refused. A batch with an unknown outcome stays, or it could be stored twice.
 
+An idle outbox can lend its connection and its next sequence numbers (`direct.py`). It recalls them before
+it takes or lists batches.
+
 Invariant: sequence numbers ascend in `_outstanding`.
 """
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from raftq.batch import read_header
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.identity import Identity
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.producing.response_time import ResponseTime
-from raftq.client.transport.connection import ATTEMPT_SECONDS, Connection
+from raftq.client.transport.connection import ATTEMPT_SECONDS, Callback, Connection
 from raftq.client.transport.crowding import Write, is_over_limit, leader_timeout_us
 from raftq.client.transport.holdback import Holdback, lacks_room
+from raftq.client.transport.loan import Loan, Returned
 from raftq.client.transport.retry import final_error
 from raftq.client.transport.routing import Router
+from raftq.env import Buffer
 from raftq.errors import (
     ConnectionFailed,
     ProducerFenced,
@@ -71,7 +77,7 @@ from raftq.errors import (
     Throttled,
     Timeout,
 )
-from raftq.ids import GroupId, Partition, QueueId
+from raftq.ids import GroupId, Partition, ProducerId, QueueId
 from raftq.wire import requests
 from raftq.wire.errors import Moved, NotLeader, WireError
 from raftq.wire.frames import Frame, FrameKind
@@ -84,6 +90,9 @@ SWEEP_SECONDS_MAX: Final = 1.0
 SWEEP_SECONDS_MIN: Final = 0.01
 
 _RESPONSES_POLL_SECONDS: Final = 0.01
+
+Adopted = Callable[[OutgoingBatch], None]
+"""Called with a batch that a borrower has sent, and whose `batch_done` will follow."""
 
 
 class Owner(Protocol):
@@ -98,6 +107,25 @@ class Owner(Protocol):
     def ended(self, error: RaftqError) -> None:
         """Called with the error that permanently stops the producer."""
         ...
+
+
+class LentOutbox(NamedTuple):
+    """What a borrower needs to send an outbox's next batches, of one message each."""
+
+    loan: Loan[OutgoingBatch]
+    group: GroupId
+    producer: ProducerId
+    epoch: int
+    first_sequence: int
+    batches: Callable[[], list[OutgoingBatch]]
+    """`Outbox.batches`, which ends the loan."""
+
+
+def publish_parts(batch: OutgoingBatch, now: int) -> list[Buffer]:
+    """The body of the request that sends an encoded batch at this monotonic time."""
+    left_ms = max(leader_timeout_us(min(batch.until - now, RETRY_US_MAX)) // 1_000, 1)
+    publish = requests.Publish(batch.shared.acks, left_ms, batch.data, batch.gap)
+    return requests.encode_publish(publish)
 
 
 class Outbox:
@@ -134,6 +162,8 @@ class Outbox:
         """The tail of `_outstanding` that this generation has not resent yet, for lack of window."""
         self._seconds = seconds
         self._connection: Connection | None = None
+        self._lent: Connection | None = None
+        """The connection, while it is lent."""
         self._queued: deque[OutgoingBatch] = deque()
         self._outstanding: deque[OutgoingBatch] = deque()
         self._generation = partition << 40
@@ -174,11 +204,14 @@ class Outbox:
 
     def batches(self) -> list[OutgoingBatch]:
         """All unfinished batches in order, the open one last."""
+        self._recall()
         last = [self.open] if self.open is not None else []
         return [*self._outstanding, *self._queued, *last]
 
     def put(self, batch: OutgoingBatch) -> None:
         """Send the batch, after those put before it."""
+        if self._lent is not None:
+            self._recall()
         if self.is_idle:
             self._reason = None  # It belonged to an earlier batch.
             self._response_time.forget()
@@ -210,6 +243,7 @@ class Outbox:
             self._recover(None)
 
     def close(self) -> None:
+        self._recall()
         if self._recovery is not None:
             self._recovery.cancel()
         self._stop_asking()
@@ -270,9 +304,7 @@ class Outbox:
 
     def _send(self, batch: OutgoingBatch, connection: Connection) -> bool:
         now = self._clock.monotonic()
-        left_ms = max(leader_timeout_us(min(batch.until - now, RETRY_US_MAX)) // 1_000, 1)
-        publish = requests.Publish(batch.shared.acks, left_ms, batch.data, batch.gap)
-        parts = requests.encode_publish(publish)
+        parts = publish_parts(batch, now)
         callback = partial(self._on_response, batch, self._generation)
         try:
             connection.send(FrameKind.PUBLISH, parts, callback)
@@ -283,6 +315,51 @@ class Outbox:
         batch.sent_us = now
         self._has_room = False
         return True
+
+    # --- Lending -----------------------------------------------------------------------------
+
+    def lend(self, on_adopted: Adopted) -> LentOutbox | None:
+        """None unless the outbox is idle, and its last batch went straight to the leader and was stored."""
+        connection, identity = self._connection, self._identity
+        is_held_back = self._holdback.reason is not None or bool(self._router.crowding.groups)
+        is_settled = self._acknowledged == identity.next_sequence - 1 and not self._renew
+        if self.batches() or self._recovery is not None or is_held_back or not is_settled:
+            return None
+        if connection is None or connection is not self._router.open_to(self._group):
+            return None
+        loan = connection.lend(partial(self._on_return, on_adopted))
+        if loan is None:
+            return None
+        self._lent = connection
+        return LentOutbox(
+            loan=loan,
+            group=self._group,
+            producer=identity.producer,
+            epoch=identity.epoch,
+            first_sequence=identity.next_sequence,
+            batches=self.batches,
+        )
+
+    def _recall(self) -> None:
+        if self._lent is not None:
+            self._lent.recall()
+
+    def _on_return(self, on_adopted: Adopted, returned: Returned[OutgoingBatch]) -> Callback | None:
+        """Continue after the borrower's batches. One without a response becomes outstanding."""
+        self._lent = None
+        self._identity.next_sequence += returned.answered
+        self._acknowledged += returned.answered
+        batch = returned.pending
+        if batch is None:
+            return None
+        self._identity.next_sequence = batch.sequence + 1
+        self._reason = None  # As in `put`.
+        self._response_time.forget()
+        batch.unanswered.append(self._generation)
+        self._outstanding.append(batch)
+        on_adopted(batch)
+        self._watch()
+        return partial(self._on_response, batch, self._generation)
 
     # --- Holding back ------------------------------------------------------------------------
 

@@ -276,7 +276,7 @@ class OutgoingBatch:
 
         Raises: InvalidArgument, MessageTooLarge, NotInstalled.
         """
-        if self.is_plain and len(self.bodies) == 1 and compression == "none":
+        if len(self.bodies) == 1 and compression == "none" and self._has_only_priority():
             self.data = encode_one(
                 self.bodies[0],
                 queue=queue,
@@ -285,6 +285,7 @@ class OutgoingBatch:
                 epoch=self.epoch,
                 sequence=self.sequence,
                 time=self.time,
+                priority=self.priorities[0] if self.priorities else 0,
             )
             return self.data
         if self._differing:
@@ -309,6 +310,17 @@ class OutgoingBatch:
             compression=compression,
         )
         return self.data
+
+    def _has_only_priority(self) -> bool:
+        """Whether the batch's one message has nothing but a body and perhaps a priority, as a plain job does."""
+        if self.is_plain:
+            return True
+        if self.keys or self.headers or self.expire or self.shared.delay_us or self.shared.ttl_us:
+            return False
+        for column in (self.times, self.due, self.dedup):
+            if column and column[0]:
+                return False
+        return not self._differing
 
     def resolve(self, published: Published, cluster: ClusterId) -> None:
         self.published = published

@@ -38,6 +38,7 @@ from raftq.client.options import (
     text_bytes,
 )
 from raftq.client.ports import SECOND_US
+from raftq.client.producing.direct import DirectProducer
 from raftq.client.producing.identity import Identity
 from raftq.client.producing.lifetimes import warn_if_any_never_due, warn_if_never_due
 from raftq.client.producing.many import Partitions, as_bytes, check_extras, collect, divide
@@ -234,6 +235,19 @@ class Producer:
         for outbox in self._outboxes:
             outbox.close()
             outbox.fail_all(error)
+
+    def lend(self) -> DirectProducer | None:
+        """Internal: let other threads send the next messages themselves. None if they cannot."""
+        self._follow_metadata()
+        info = self._info
+        # Each partition could need another connection. Ciphers and compressors belong to one thread.
+        is_simple = len(info.groups) == 1 and self._seal_body is None and info.compression == "none"
+        if self._is_closed or not is_simple or self._router.ledger is not None:
+            return None
+        outbox = self._outboxes[0].lend(self._count_adopted)
+        if outbox is None:
+            return None
+        return DirectProducer(self._router, self._times, info, outbox, self._seconds)
 
     # --- Sending -----------------------------------------------------------------------------
 
@@ -577,6 +591,9 @@ class Producer:
         """Internal: the producer was fenced or its queue deleted, so later sends fail at once."""
         self._is_closed = True
         self._ended = error
+
+    def _count_adopted(self, batch: OutgoingBatch) -> None:
+        self._buffered += batch.size
 
     def batch_done(self, outbox: Outbox, batch: OutgoingBatch) -> None:
         """Internal: the outbox has the result of a batch."""

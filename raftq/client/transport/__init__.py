@@ -2,6 +2,7 @@
 
 - `url`, `credentials`, `tls`: where to connect, and as whom.
 - `connection`, `pool`, `agreement`: one connection, all of them, and the check of the cluster id.
+- `loan`: lends an idle connection to the threads of a blocking client.
 - `routing`, `leaders`, `queue_info`: `Router` and its cached metadata. `discovery`: when it is polled.
 - `session`: numbered commands. `retry`: deadlines and backoff. `paging`: paged responses.
 - `holdback`: when a sender that was refused may send again.

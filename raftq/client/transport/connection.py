@@ -14,6 +14,7 @@ Rules:
 4. A cancelled request keeps its stream, and its callback still gets the response, so that a late
    delivery can be requeued.
 5. A request is given up for a retry only if nothing explains the wait (`Attempt`).
+6. An idle connection can be lent to other threads (`loan.py`). Every use on the loop recalls it first.
 """
 
 import asyncio
@@ -21,11 +22,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
+from raftq.client.transport.loan import Loan, Returned
 from raftq.client.transport.patience import Patience
 from raftq.client.transport.url import Address
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
 from raftq.env import Buffer, Network, Transport
 from raftq.env.entropy import secure_bytes
+from raftq.env.lent_socket import LentSocket
 from raftq.env.offload import offload
 from raftq.env.process import drop_inherited, never_finalize
 from raftq.env.streams import write, write_vectors
@@ -44,6 +47,9 @@ Result = TypeVar("Result")
 
 Callback = Callable[[Frame | WireError], None]
 """Called once with the response frame, or with the error of an ERROR frame or a broken connection."""
+
+OnReturn = Callable[[Returned[Any]], Callback | None]
+"""Called when a loan ends. It returns the callback of the pending request, if there is one."""
 
 HANDSHAKE_SECONDS: Final = 5.0
 """The limit for each step of a handshake: connecting, and every HELLO."""
@@ -180,6 +186,7 @@ class Connection(asyncio.BufferedProtocol):
         """Whether the short tick, `WAITING_TICK_SECONDS`, is in use."""
         self.is_responsive = False
         """Whether the node sent something in the last short tick. False on an idle connection."""
+        self._lent: tuple[Loan[Any], OnReturn] | None = None
 
     # --- Requests ----------------------------------------------------------------------------
 
@@ -188,6 +195,8 @@ class Connection(asyncio.BufferedProtocol):
 
         Raises: ConnectionFailed, Busy; both mean that nothing was sent.
         """
+        if self._lent is not None:
+            self.recall()
         if not self.is_open or self._transport is None:
             raise ConnectionFailed(f"the connection to {self.address} is closed")
         if self._wire.is_full:
@@ -343,6 +352,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def close(self, *, goodbye: bool = True) -> None:
         """Close. After a goodbye, the client's messages are requeued at once without counting a failure."""
+        self.recall()
         if self.is_open and self._transport is not None:
             if goodbye:
                 write(self._transport, GOODBYE)
@@ -351,6 +361,7 @@ class Connection(asyncio.BufferedProtocol):
         self._stop_timer()
 
     def abort(self) -> None:
+        self.recall()
         if self._transport is not None:
             self._transport.abort()
         self.is_open = False
@@ -358,6 +369,9 @@ class Connection(asyncio.BufferedProtocol):
 
     def drop_after_fork(self) -> None:
         """In a forked child: leave the socket to the parent."""
+        if self._lent is not None:
+            self._lent[0].drop_after_fork()
+            self._lent = None
         transport, self._transport = self._transport, None
         self.is_open = False
         if transport is not None and not transport.is_closing():
@@ -365,6 +379,60 @@ class Connection(asyncio.BufferedProtocol):
             inherited: Any = transport.get_extra_info("socket")
             if inherited is not None and inherited.fileno() >= 0:
                 drop_inherited(inherited.fileno())
+
+    # --- Loans -------------------------------------------------------------------------------
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no request is in flight, and no frame is arriving."""
+        return not (self._wire.streams or self._wire.reader.mid_frame)
+
+    def lend(self, on_return: OnReturn) -> Loan[Any] | None:
+        """Let other threads publish here until `recall`. None if that is not possible now."""
+        transport = self._transport
+        if transport is None or not (self.is_open and self.is_idle):
+            return None
+        socket = LentSocket.of(transport)
+        if socket is None:
+            return None
+        transport.pause_reading()
+        stream, _ = self._wire.request(FrameKind.PUBLISH)
+        loan: Loan[Any] = Loan(socket, FrameKind.PUBLISH, FrameKind.PUBLISHED, stream)
+        self._lent = (loan, on_return)
+        self._arm(is_waiting=False)
+        return loan
+
+    def recall(self) -> None:
+        """End the loan, if there is one. No response's callback runs before this returns."""
+        if self._lent is None:
+            return
+        (loan, on_return), self._lent = self._lent, None
+        returned = loan.end()
+        self._sent_bytes += returned.sent_bytes
+        self._received_bytes += returned.received_bytes
+        self._has_received |= returned.answered > 0
+        callback = on_return(returned)
+        if callback is None:
+            del self._wire.streams[loan.stream]
+        else:
+            self._callbacks[loan.stream] = callback
+            self._arm(is_waiting=True)
+        if returned.is_broken:
+            self.abort()
+        elif returned.unread:
+            self._loop.call_soon(self._resume_reading, returned.unread)
+        else:
+            self._resume_reading(b"")
+
+    def _resume_reading(self, unread: bytes) -> None:
+        """Take the bytes that a borrower has read, and then those that follow them."""
+        while unread and self.is_open:
+            count = min(len(self.get_buffer(-1)), len(unread))
+            self.get_buffer(-1)[:count] = unread[:count]
+            unread = unread[count:]
+            self.buffer_updated(count)
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.resume_reading()
 
     # --- asyncio callbacks -------------------------------------------------------------------
 
@@ -394,6 +462,7 @@ class Connection(asyncio.BufferedProtocol):
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self.recall()
         self.is_open = False
         self._transport = None
         self._stop_timer()
@@ -452,6 +521,7 @@ class Connection(asyncio.BufferedProtocol):
             self._write([])
 
     def _write(self, vectors: list[Buffer]) -> None:
+        assert self._lent is None
         if self._corked:
             vectors, self._corked = self._corked + vectors, []
         if self._transport is None:
@@ -465,6 +535,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def _tick(self) -> None:
         """Count silent ticks, ping the node, and disconnect after too many."""
+        self.recall()
         if self.close_when_idle and not self._callbacks:
             self.close()
         if not self.is_open:

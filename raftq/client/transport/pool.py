@@ -190,6 +190,15 @@ class ConnectionPool(ABC):
         for connection in (*self._connections.values(), *self._draining):
             connection.hurry()
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no connection has a request in flight."""
+        return all(each.is_idle for each in (*self._connections.values(), *self._draining))
+
+    def recall_loans(self) -> None:
+        for connection in (*self._connections.values(), *self._draining):
+            connection.recall()
+
     def check_loop(self) -> None:
         """Raises: InvalidArgument if the connections belong to another event loop."""
         if self._loop is not None and self._loop is not asyncio.get_running_loop():

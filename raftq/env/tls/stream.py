@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Final, cast
 
 from raftq.env import Buffer, Listener, NameCache, Network, ProtocolFactory, Transport
+from raftq.env.lent_socket import CIPHER, Cipher
 from raftq.errors import TlsError
 
 _CHUNK_BYTES: Final = 256 * 1024
@@ -334,6 +335,8 @@ class _Stream(asyncio.BufferedProtocol):
     def get_extra_info(self, name: str, default: object = None) -> object:
         if name == "ssl_object":
             return self._tls or default
+        if name == CIPHER and self._tls is not None and not self._has_input():
+            return Cipher(self._tls, self._incoming, self._outgoing)
         if name == "sslcontext":
             # HTTP servers ask before the handshake whether the connection is secure.
             return self._tls.context if self._tls else not self._policy.allow_plain

@@ -3,14 +3,17 @@
 It lives on a thread of its own, so any thread and any event loop can use it, also after a fork.
 """
 
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
 from raftq.client.blocking.client import BaseBlockingClient
+from raftq.client.blocking.lone_sends import LoneSends
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.client import BaseClient
 from raftq.client.lifetime import announce_outages
+from raftq.client.producing.direct import OneMessage
+from raftq.client.producing.receipts import Receipt
 from raftq.env.threads import Promise
 from raftq.errors import ConnectionFailed
 from raftq.federation.client import BaseFederatedClient
@@ -35,6 +38,7 @@ class ClientThread(BaseBlockingClient[Any]):
             options = {**options, "cluster_options": cluster_options}
             super().__init__(partial(BaseFederatedClient, url, BlockingFederatedMessage, **options))
         announce_outages(self._inner)
+        self._lone_sends = LoneSends(self._inner) if cluster_options is None else None
 
     @property
     def client(self) -> Any:
@@ -46,6 +50,15 @@ class ClientThread(BaseBlockingClient[Any]):
             return self._bridge.run(work)
         except ConnectionFailed as error:
             # The text has each node's error. The frames of the retries would only bury it.
+            raise error.with_traceback(None) from None
+
+    def send_directly(self, queue: str, message: Callable[[], OneMessage]) -> Receipt | None:
+        """See `LoneSends.send`."""
+        if self._lone_sends is None:
+            return None
+        try:
+            return self._lone_sends.send(self._bridge, queue, message)
+        except ConnectionFailed as error:
             raise error.with_traceback(None) from None
 
     async def run_async(self, work: Coroutine[Any, Any, Result]) -> Result:

@@ -17,7 +17,9 @@ from raftq.calls.job_logs import APPLICATION_LABEL
 from raftq.client.api import QueueClient
 from raftq.client.encryption import MARKED_OVERHEAD_BYTES
 from raftq.client.looking import once_created
+from raftq.client.options import MessageOptions
 from raftq.client.ports import SECOND_US
+from raftq.client.producing.direct import OneMessage
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
@@ -112,22 +114,24 @@ class TaskQueues:
 
     async def _send(self, outgoing: Outgoing) -> Receipt:
         queue = await self.summary(outgoing.queue_name)
+        body, key, headers, options = self.message_in(queue, outgoing)
+        return await self._client.send(queue.name, body, key=key, headers=headers, **options)
+
+    def message_in(self, queue: QueueSummary, outgoing: Outgoing) -> OneMessage:
+        """The message that carries a call in this queue. Any thread may call it. Raises: InvalidArgument."""
         call = outgoing.call
         if outgoing.has_declared_key:
             self.require_keys(queue, call.task)
-        timing = _timing(queue, outgoing)
-        return await self._client.send(
-            queue.name,
-            _body_in(queue, outgoing, self.settings.log),
-            key=_key_in(queue, outgoing),
-            headers=outgoing.headers,
-            priority=level_in(queue, call.priority),
-            delay=timing.delay,
-            deliver_at=timing.deliver_at,
-            ttl=timing.ttl,
-            dedup_id=outgoing.dedup_id,
-            acks=outgoing.acks,
-        )
+        options: MessageOptions = {
+            "priority": level_in(queue, call.priority),
+            "acks": outgoing.acks,
+        }
+        if outgoing.delay is not None or call.run_after is not None or outgoing.expires is not None:
+            options["delay"], options["deliver_at"], options["ttl"] = _timing(queue, outgoing)
+        if outgoing.dedup_id is not None:
+            options["dedup_id"] = outgoing.dedup_id
+        body = _body_in(queue, outgoing, self.settings.log)
+        return OneMessage(body, _key_in(queue, outgoing), outgoing.headers, options)
 
     async def send_many(
         self, queue_name: str, calls: Sequence[Outgoing]

@@ -28,6 +28,8 @@ _CLIENT_OPTIONS: Final = tuple(
 
 _PRIORITIES: Final = 10
 
+_log = logging.getLogger("raftq.jobs")
+
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class Settings:
@@ -66,7 +68,7 @@ class Settings:
 
     @property
     def log(self) -> logging.Logger:
-        return logging.getLogger("raftq.jobs")
+        return _log
 
     @property
     def is_federated(self) -> bool:

@@ -1,0 +1,106 @@
+"""Decides when the sends of a blocking client run on the caller's thread (`producing/direct.py`).
+
+Rules:
+
+1. A loan begins after a run of sends to one queue, with no other call of the client between them.
+2. Any other call stops the direct sends, so none of them overtakes a message that was submitted before it.
+3. A loan costs about as much as a few direct sends save. After one that was refused or hardly used, the
+   run must be twice as long. So concurrent, rare and slow sends stay with the loop, where they share batches.
+4. A greenlet must let the others run while it waits, so it never sends directly.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raftq.client import tracing
+from raftq.client.blocking.bridge import Bridge
+from raftq.client.client import BaseClient
+from raftq.client.producing.direct import DirectProducer, OneMessage
+from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.producing.receipts import Receipt, receipt_of
+from raftq.env.threads import current_hub, is_patched
+from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound
+
+RUN_MIN: Final = 4
+_RUN_MAX: Final = 256
+"""At this length, the attempts cost a client that never gains from them less than a hundredth."""
+
+
+class _Lent(NamedTuple):
+    producer: DirectProducer
+    queue: str
+    bridge: Bridge
+    calls: int
+    """The bridge's count of calls, with the one that has made the loan."""
+
+
+class LoneSends:
+    """Any thread may call it. Threads that race can only miscount a run."""
+
+    def __init__(self, client: BaseClient[Any]) -> None:
+        self._lend = client._lend_producer  # noqa: SLF001 - a part of the client, outside its public API.
+        self._lent: _Lent | None = None
+        self._queue = ""
+        self._calls = 0
+        """The bridge's count of calls, if the last send was its only one since."""
+        self._run = 0
+        self._run_needed = RUN_MIN
+
+    def send(self, bridge: Bridge, queue: str, message: Callable[[], OneMessage]) -> Receipt | None:
+        """Return the receipt, or None if nothing is stored and the caller must send through the loop.
+
+        Raises: RaftqError, as an ordinary send.
+        """
+        if tracing.is_enabled or current_hub() is not None:
+            return None
+        lent = self._lent
+        if lent is None or (lent.queue, lent.bridge, lent.calls) != (queue, bridge, bridge.calls):
+            lent = self._count_run(bridge, queue)
+        if lent is None or not bridge.takes_calls:
+            return None
+        result = lent.producer.send(message())
+        if isinstance(result, OutgoingBatch):
+            return _finish(lent, result)
+        return result
+
+    def _count_run(self, bridge: Bridge, queue: str) -> _Lent | None:
+        """Count a send that has no loan, and ask for one if the run is long enough."""
+        last, self._lent = self._lent, None
+        calls = bridge.calls
+        is_in_run = (queue, calls) == (self._queue, self._calls)
+        self._queue = queue
+        self._calls = calls + 1
+        self._run = self._run + 1 if is_in_run else 0
+        if last is not None:
+            self._judge(last.producer.sends)
+        if self._run < self._run_needed or is_patched():
+            return None
+        self._run = 0
+        producer = bridge.call(partial(self._lend, queue))
+        if producer is None:
+            self._judge(0)
+            return None
+        lent = self._lent = _Lent(producer, queue, bridge, calls + 1)
+        return lent if bridge.calls == lent.calls else None
+
+    def _judge(self, direct_sends: int) -> None:
+        """Apply rule 3."""
+        has_paid = direct_sends >= RUN_MIN
+        self._run_needed = RUN_MIN if has_paid else min(2 * self._run_needed, _RUN_MAX)
+
+
+def _finish(lent: _Lent, batch: OutgoingBatch) -> Receipt | None:
+    try:
+        if not lent.bridge.run(lent.producer.finish(batch)):
+            return None
+    except (ConnectionFailed, InvalidArgument):
+        if lent.bridge.is_running:
+            raise  # A signal handler has raised it.
+        # Another thread has closed the client, which may have waited for the batch first.
+        if not batch.is_done:
+            problem = "the client was closed during the call"
+            raise ConnectionFailed(problem, outcome="unknown") from None
+    if isinstance(batch.error, QueueNotFound) and batch.error.outcome == "not_applied":
+        return None  # An ordinary send looks for a new queue of this name, or uses the fallback.
+    return receipt_of(batch.result(), 0, batch.sent)

@@ -1,0 +1,123 @@
+"""Sends single messages of a producer on the caller's thread, over a lent connection (`transport/loan.py`).
+
+The messages continue the sequence numbers of the producer's outbox. Only an acknowledgement by a quorum
+ends a send here. In any other case the outbox takes the batch over, as one that it has sent itself.
+"""
+
+import asyncio
+from typing import Any, Final, NamedTuple
+
+from raftq.batch import Headers
+from raftq.client.hybrid_clock import HybridClock
+from raftq.client.options import NOTHING, PLAIN, MessageOptions, read_options
+from raftq.client.ports import SECOND_US
+from raftq.client.producing.lifetimes import warn_if_never_due
+from raftq.client.producing.many import check_extras
+from raftq.client.producing.outbox import LentOutbox, publish_parts
+from raftq.client.producing.outgoing import OutgoingBatch, sent_batch
+from raftq.client.producing.receipts import Receipt, receipt_of
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.routing import Router
+from raftq.errors import ProtocolError
+from raftq.ids import Partition
+from raftq.wire import requests
+
+BATCH_BYTES_MAX: Final = 8 * 1024
+"""An idle socket takes this much in one write."""
+
+_ONLY_PARTITION: Final = Partition(0)
+
+
+class OneMessage(NamedTuple):
+    """The arguments of a send."""
+
+    body: Any
+    key: bytes | None
+    headers: Headers | None
+    options: MessageOptions
+
+
+class DirectProducer:
+    """Serves for one loan, on a queue with one partition. Any thread may call `send`."""
+
+    def __init__(
+        self,
+        router: Router,
+        times: HybridClock,
+        queue: QueueInfo,
+        outbox: LentOutbox,
+        seconds: float,
+    ) -> None:
+        self._router = router
+        self._clock = router.outside.clock
+        self._times = times
+        self._queue = queue
+        self._outbox = outbox
+        self._loan = outbox.loan
+        self._seconds_us = int(seconds * SECOND_US)
+        self._body_bytes_max = min(queue.max_message_bytes, BATCH_BYTES_MAX)
+
+    @property
+    def sends(self) -> int:
+        """The number of sends that have ended on their callers' threads."""
+        return self._loan.answered
+
+    def send(self, message: OneMessage) -> Receipt | OutgoingBatch | None:
+        """Return the receipt, or else a batch for `finish`, or None if the message was not sent.
+
+        Raises: InvalidArgument.
+        """
+        if self._loan.is_over or self._router.known(self._queue.name) is not self._queue:
+            return None
+        batch = self._batch_of(message)
+        if batch is None:
+            return None
+        number = self._loan.answered
+        batch.producer = self._outbox.producer
+        batch.epoch = self._outbox.epoch
+        batch.sequence = self._outbox.first_sequence + number
+        data = batch.encode(self._queue.id, _ONLY_PARTITION)
+        if len(data) > BATCH_BYTES_MAX:
+            return None
+        parts = publish_parts(batch, batch.sent_us)
+        published = self._loan.exchange(number, batch, parts, self._acknowledgement)
+        if published is None:
+            return batch
+        return receipt_of(published, 0, sent_batch(self._router.cluster, data, published))
+
+    def _batch_of(self, message: OneMessage) -> OutgoingBatch | None:
+        body, key, headers, options = message
+        if type(body) is not bytes or len(body) > self._body_bytes_max:
+            return None
+        if key or headers:
+            check_extras([key], [headers])
+        time = self._times.now_if_steady()
+        if time is None:
+            return None
+        extras, shared = PLAIN, NOTHING
+        if options:
+            extras, shared = read_options(options, time)
+            if (due := extras.due or shared.delay_us) or shared.ttl_us:
+                warn_if_never_due(self._queue, due=due, ttl_us=shared.ttl_us, now=time)
+        now = self._clock.monotonic()
+        batch = OutgoingBatch(until=now + self._seconds_us, shared=shared)
+        batch.add(body, key, headers, extras)
+        batch.is_bounded = True
+        batch.time = time
+        batch.sent_us = now
+        return batch
+
+    def _acknowledgement(self, body: memoryview) -> requests.Published | None:
+        try:
+            published = requests.decode_published(body)
+        except ProtocolError:
+            return None
+        is_final = published.acks == requests.ACKS_QUORUM and published.count == 1
+        return published if is_final and published.group == self._outbox.group else None
+
+    async def finish(self, batch: OutgoingBatch) -> bool:
+        """On the loop: end the loan, and wait for the batch's result. False if it was not sent."""
+        if batch not in self._outbox.batches() and not batch.is_done:
+            return False
+        await batch.wait(asyncio.get_running_loop())
+        return True
