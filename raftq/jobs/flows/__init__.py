@@ -7,6 +7,7 @@ holder    receives a worker's flows, beside its slots
 leases    keeps them in flight
 turn      takes one flow as far as it goes
 sending   sends one step, once
+records   reads the results of a wide step in one pass
 endings   decides whether a member has succeeded
 cleanup   removes the journals of ended flows
 previous  the jobs of `current().previous`

@@ -41,7 +41,7 @@ _JOURNAL_OPTIONS: Final = {
 """It has no retention, because a flow or its dead letter can last for any time. Any result fits."""
 
 CREATE_FLAGS: Final = {
-    FLOWS_QUEUE: "--delivery-limit none --max-message-bytes 4MiB",
+    FLOWS_QUEUE: "--delivery-limit 0 --max-message-bytes 4MiB",
     JOURNAL_LOG: "--retain log --index-keys --forget-keys --max-message-bytes 16MiB",
 }
 

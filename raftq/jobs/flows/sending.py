@@ -74,16 +74,20 @@ class Targets:
         except RaftqError as error:
             raise send_error(error) from error
 
+    async def require_grant(self, name: str) -> None:
+        """Check the permission to send to a queue, which also shows its jobs' statuses. Raises: RaftqError."""
+        in_cluster = self.queues.settings.queue(name)
+        grant = self._grants.setdefault(name, Grant(self._client, "send", in_cluster))
+        if not await grant.is_given():
+            raise AccessDenied(f"this worker lacks the permission send on {in_cluster!r}")
+
     async def _check(self, name: str, plan: Plan) -> QueueSummary:
         if name not in self._tasks.declared_queues():
             raise AccessDenied(
                 f"the queue {name[:80]!r} is not declared in this worker; import its tasks, or name "
                 "it in Jobs(queues=...)"
             )
-        in_cluster = self.queues.settings.queue(name)
-        grant = self._grants.setdefault(name, Grant(self._client, "send", in_cluster))
-        if not await grant.is_given():
-            raise AccessDenied(f"this worker lacks the permission send on {in_cluster!r}")
+        await self.require_grant(name)
         if self.queues.is_stale(name) or name in plan.encrypted_queues:
             self.queues.forget(name)
         queue = await self.queues.summary(name)

@@ -38,6 +38,7 @@ from raftq.jobs.flows.endings import (
 )
 from raftq.jobs.flows.leases import Lease, Requeue
 from raftq.jobs.flows.queues import unencrypted
+from raftq.jobs.flows.records import StepRecords
 from raftq.jobs.flows.sending import CannotSend, FlowCalls, Targets, Unsent
 from raftq.jobs.on_failure import room_for_call
 from raftq.jobs.outcomes import UNFINISHED, Outcome, decode_outcome, without_shape
@@ -91,6 +92,7 @@ class Turn:
         self._plan = plan
         self._lease = lease
         self._calls = FlowCalls(services.targets, journal, plan, lease)
+        self._records = StepRecords(services.client, services.results.name)
         self._last_result: Outcome | None = None
 
     async def run(self) -> None:
@@ -116,6 +118,7 @@ class Turn:
             await asyncio.sleep(next(pauses))
 
     async def _advance(self) -> None:
+        self._records.end()  # Another worker may have sent the step before the pass began.
         journal = self._journal
         if journal.state.death is not None and not journal.state.is_aborted:
             if not await self._is_redriven():
@@ -138,13 +141,22 @@ class Turn:
         if not state.is_reported or state.death is None or not state.death.failed:
             return False
         members = self._members()
-        statuses = await statuses_of(self._client, members)
+        statuses = await self._statuses(members)
         ended = [each for each in members if statuses[each.number].state not in UNFINISHED]
         endings = await self._endings(ended, statuses)
         return not any(isinstance(ending, FailedMember) for ending in endings)
 
     def _members(self) -> list[Member]:
         return members_of(self._plan, self._journal.state.placed, self._journal.application.prefix)
+
+    async def _statuses(self, members: Sequence[Member]) -> dict[int, MessageStatus]:
+        await self._require_grants(members)
+        return await statuses_of(self._client, members)
+
+    async def _require_grants(self, members: Sequence[Member]) -> None:
+        """Ask first, because refused requests would fill the audit trail. Raises: RaftqError."""
+        for queue_name in dict.fromkeys(member.planned.queue for member in members):
+            await self._services.targets.require_grant(queue_name)
 
     # --- One step ----------------------------------------------------------------------------
 
@@ -164,6 +176,8 @@ class Turn:
             raise _Dead(str(unencrypted(journal.log.name, queue)))
         if journal.state.retries:
             await self._record_earlier_successes(step, journal.state.unsent(members))
+        elif journal.state.intent is None and len(journal.state.unsent(members)) == len(members):
+            await self._records.begin(self._plan.calls[members.start : members.stop])
 
         async def send() -> None:
             if not journal.state.is_aborted and (unsent := journal.state.unsent(members)):
@@ -207,10 +221,12 @@ class Turn:
     async def _judge(self, step: int) -> list[FailedMember]:
         """Record the successes so far. Return the failures if all members have ended, or else wait for some."""
         members = self._members()
-        statuses = await statuses_of(self._client, members)
+        statuses = await self._statuses(members)
         unfinished = [each for each in members if statuses[each.number].state in UNFINISHED]
         ended = [each for each in members if statuses[each.number].state not in UNFINISHED]
         failed: list[FailedMember] = []
+        if ended:
+            await self._records.catch_up()
         for start in range(0, len(ended), _READS_AT_ONCE):
             part = ended[start : start + _READS_AT_ONCE]
             outcomes = {}
@@ -228,13 +244,16 @@ class Turn:
     async def _endings(
         self, members: Sequence[Member], statuses: Mapping[int, MessageStatus]
     ) -> list[Outcome | FailedMember]:
-        async def ending(member: Member) -> Outcome | FailedMember:
-            job_id, status = member.id, statuses[member.number]
-            results = self._services.results
-            records = await results.read(job_id.token) if needs_records(status) else []
-            return ending_of(str(job_id), member.planned.call, status, records)
-
-        return await together(map(ending, members))
+        ids = {member.number: member.id for member in members}
+        wanted = [number for number in ids if needs_records(statuses[number])]
+        records = {number: self._records.take(ids[number].token) for number in wanted}
+        unread = [number for number in wanted if not records[number]]
+        found = await together(self._services.results.read(ids[number].token) for number in unread)
+        records.update(zip(unread, found, strict=True))
+        return [
+            ending_of(str(ids[number]), planned.call, statuses[number], records.get(number, []))
+            for number, planned, *_ in members
+        ]
 
     async def _record(self, step: int, outcomes: Mapping[int, Outcome]) -> None:
         """Append successes with their results, in parts that fit one append."""
@@ -312,6 +331,7 @@ class Turn:
         if journal.state.intent is not None and (unsent := journal.state.unsent(members)):
             with suppress(CannotSend):  # Nobody can learn where those calls are.
                 await self._send_with_retries(partial(self._calls.send_step, step, unsent))
+        await self._require_grants(self._members())
         try:
             await stop_members(journal, self._plan)
         except AccessDenied as error:
@@ -325,7 +345,7 @@ class Turn:
 
     async def _unfinished(self) -> list[Member]:
         members = self._members()
-        statuses = await statuses_of(self._client, members)
+        statuses = await self._statuses(members)
         return [each for each in members if statuses[each.number].state in UNFINISHED]
 
     def _own_outcome(self) -> Outcome:

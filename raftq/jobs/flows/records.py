@@ -1,0 +1,85 @@
+"""Reads the results of a wide step in one pass over their log, which costs far less than a read for each key.
+
+Rules:
+1. The pass begins where the log ended before the step was first sent. One that began later could
+   miss the record that counts, which need not be a job's last.
+2. It only saves work. After an error, or in a log that is busy with other jobs, the keys are read.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from raftq.calls.flows.plan import PlannedCall
+from raftq.client.client import BaseClient
+from raftq.client.message import BaseMessage
+from raftq.errors import RaftqError
+from raftq.limits import KIB
+
+_MEMBERS_MIN: Final = 32
+"""For fewer members, the requests of a pass cost more than it saves."""
+
+_BYTES_PER_MEMBER: Final = 4 * KIB
+"""A pass ends after this much. Reading it takes about as long as reading one key."""
+
+
+class StepRecords:
+    """The records that one step's jobs have in the log of results."""
+
+    def __init__(self, client: BaseClient[Any], log_name: str) -> None:
+        self._client = client
+        self._log_name = log_name
+        self._found: dict[bytes, list[bytes]] = {}
+        """By key. It is empty unless a pass is under way."""
+        self._next_offset = 0
+        self._log_id = 0
+        self._room = 0
+
+    async def begin(self, calls: Sequence[PlannedCall]) -> None:
+        """Begin a pass for these calls, none of which may have been sent before."""
+        self.end()
+        if len(calls) < _MEMBERS_MIN:
+            return
+        with suppress(RaftqError):
+            log = await self._client.describe_queue(self._log_name)
+            if len(log.partitions) == 1:
+                self._found = {_key(each.call.id or ""): [] for each in calls}
+                self._next_offset = log.partitions[0].next_offset
+                self._log_id = log.id
+                self._room = len(calls) * _BYTES_PER_MEMBER
+
+    def end(self) -> None:
+        self._found = {}
+
+    async def catch_up(self) -> None:
+        """Read to the log's end. Call it after learning that jobs have ended, and before `take`."""
+        if not self._found:
+            return
+        reader = self._client.reader(
+            self._log_name, partition=0, start=self._next_offset, follow=False
+        )
+        try:
+            async for message in reader:
+                if not self._note(message):
+                    self.end()
+                    break
+        except RaftqError:
+            self.end()
+        finally:
+            await reader.close()
+
+    def _note(self, message: BaseMessage) -> bool:
+        """Note a record, and return whether the pass can go on."""
+        self._next_offset = message.offset + 1
+        self._room -= len(message.body)
+        if (records := self._found.get(message.key or b"")) is not None:
+            records.append(message.body)
+        return self._room >= 0 and message.source.target.queue_id == self._log_id
+
+    def take(self, token: str) -> list[bytes]:
+        """Return a call's records from the pass, once. If there are none, read its key."""
+        return self._found.pop(_key(token), [])
+
+
+def _key(token: str) -> bytes:
+    return token.encode(errors="backslashreplace")
