@@ -31,6 +31,17 @@ async def main() -> None:
     bare.enqueue("1")  # type: ignore[arg-type]
     export.using(priority=1).enqueue(1, tile="")  # type: ignore[call-arg]
     await export.aenqueue()  # type: ignore[call-arg]
+    async with jobs.flow() as flow:
+        flow.add(bare, 1)
+        flow.then(export.using(delay="2s"), 1, title="")
+        flow.on_failure(export, rows=1)
+        flow.add(bare, "1")  # type: ignore[arg-type]
+        flow.add(main)  # type: ignore[arg-type]
+        flow.then(export.using(priority=1), 1, tile="")  # type: ignore[call-arg]
+        flow.then(export, 1, title=2)  # type: ignore[arg-type]
+        flow.on_failure(bare)  # type: ignore[call-arg]
+        flow.on_failure(bare, "1")  # type: ignore[arg-type]
+    assert_type(flow.job, Job[Any])
 """
 
 
