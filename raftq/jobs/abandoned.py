@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.calls.reading import call_in
 from raftq.client.client import BaseClient
 from raftq.client.results import QueueDescription, QueueSummary
@@ -46,7 +47,7 @@ def jobs_application(settings: Settings, tasks: Registry, consumed: Iterable[str
     modules = filter(None, (getattr(task.function, "__module__", None) for task in tasks))
     packages.update(module.partition(".")[0] for module in modules)
     packages.discard("")
-    names = tasks.named_queues().union(consumed, [RESULTS_LOG])
+    names = tasks.named_queues().union(consumed, [RESULTS_LOG, FLOWS_QUEUE])
     return Application(
         prefix=settings.queue_prefix,
         in_use={settings.queue_prefix + name for name in names},

@@ -37,11 +37,21 @@ _FOREIGN: Final = Misfit(
 )
 
 
+def _undeclared(queue_name: str) -> Misfit:
+    return Misfit(
+        "problem",
+        "undeclared_queue",
+        f"its queue {queue_name[:80]!r} is not declared, so no worker would send it",
+        "Name that queue in Jobs(queues=...) and give it a worker, until those flows have ended",
+    )
+
+
 @dataclass(frozen=True, kw_only=True)
 class JobsDeployment(Deployment):
     """Without `is_whole`, the worker has chosen its queues, and the check leaves out the others."""
 
     has_progress = True
+    has_flows = True
 
     tasks: Registry
     plan: WorkerPlan
@@ -79,6 +89,20 @@ class JobsDeployment(Deployment):
         except InvalidCall as error:
             return changed_arguments(str(error))
         return None
+
+    def flow_queues(self) -> list[str]:
+        return sorted(self._declared_queues)
+
+    def planned_misfit(self, queue_name: str, call: Call, /) -> Misfit | None:
+        if self.is_whole and queue_name not in self._declared_queues:
+            is_known = self.tasks.get(call.task) is not None
+            return _undeclared(queue_name) if is_known else self._unknown(queue_name, call.task)
+        # The tasks of other queues are for the checks of their own workers.
+        return self.misfit(queue_name, call) if queue_name in self.work.queue_names else None
+
+    @cached_property
+    def _declared_queues(self) -> set[str]:
+        return self.tasks.declared_queues()
 
     def _unknown(self, queue_name: str, task_name: str) -> Misfit:
         """Tell a removed task from another service's."""

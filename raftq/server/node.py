@@ -320,7 +320,15 @@ class Node:
         add(AbandonOperation(controller, survey))
         self.join = add(JoinOperation(context, router, members))
         add(DescribeOperation(stats))
-        add(GroupDescription(stats, self.receive_handler, self.dead_letter_forwarder, self.erasure))
+        add(
+            GroupDescription(
+                stats,
+                self.receive_handler,
+                self.dead_letter_forwarder,
+                self.erasure,
+                context.metadata.name_of,
+            )
+        )
         add(QueueStatsOperation(stats))
         add(WhyOperation(stats, health))
         add(LogExport(context, calls))

@@ -150,3 +150,18 @@ def test_the_calm_between_the_periods_of_an_incident_is_no_part_of_it(time, is_r
     [dead] = [finding for finding in findings if finding.kind == DEAD_LETTERS]
     assert ("It happened in the incident" in dead.text) == is_related
     assert len(findings[0].parts) == (3 if is_related else 2)
+
+
+@pytest.mark.parametrize("queue", ["shop.raftq-flows", "shop.default"])
+def test_only_flows_may_stay_in_flight_through_crashes(queue):
+    own = {"queue_name": queue, "task": "raftq.flow"}
+    rows = [attempt(time, time, time + 0.5, session=1, **own) for time in range(0, 500, 5)]
+    rows += [attempt(time, time, time + 400, session=1, **own) for time in range(500, 600)]
+    rows += timeouts(range(0, SECONDS - 5, 5), **own)
+    assert bool(findings_of(rows)) == (queue == "shop.default")
+
+
+def test_flows_that_die_or_wait_for_a_worker_are_findings():
+    own = {"queue_name": "raftq-flows", "task": "raftq.flow"}
+    rows = [{"due_at": 10, "outcome": "waiting", **own}, attempt(20, 20, 900, "dead", **own)]
+    assert {each.kind for each in findings_of(rows)} == {SLO_MISSED, DEAD_LETTERS}

@@ -25,7 +25,8 @@ class SubscriptionStats:
     settled: int
     discarded: int
     oldest_age: float
-    """Seconds since the oldest unacknowledged message that is due was published; 0 without one."""
+    """Seconds since the oldest unacknowledged message that is due was published; 0 without one.
+    A flow that a worker holds does not count."""
     deliver_rate: float
     settle_rate: float
     consumers: int

@@ -3,17 +3,19 @@
 from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
+from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
 from raftq.client.options import read_queue_options
 from raftq.client.results import QueueSummary
 from raftq.jobs.checking.deployment import Deployment
 from raftq.jobs.checking.gather import Facts
-from raftq.jobs.checking.grants import grant_findings
+from raftq.jobs.checking.grants import grant_findings, takes_flows
 from raftq.jobs.checking.report import CheckReport
 from raftq.jobs.core.findings import Finding, Kind
 from raftq.jobs.core.queue_rules import queue_findings, result_log_findings
 from raftq.jobs.core.queues import fixed_option_warnings
 from raftq.jobs.core.result_log import result_log_problem
 from raftq.jobs.core.settings import FEDERATED_QUEUE_OPTIONS, RESULTS_LOG, Settings
+from raftq.jobs.flows.queues import journal_problem
 from raftq.wire.operations import StoredConfig
 from raftq.worker.recurring import schedule_problem
 
@@ -35,6 +37,8 @@ def assess(deployment: Deployment, facts: Facts) -> CheckReport:
     if with_results:
         findings += _result_log(settings, with_results, queues)
     findings += _schedules(deployment, facts, queues)
+    if takes_flows(deployment, facts):
+        findings += _flows(settings, queues)
     findings += deployment.findings(queues)
     findings += grant_findings(deployment, facts, has_results=bool(with_results))
     findings += map(deployment.abandoned_finding, facts.abandoned)
@@ -129,6 +133,18 @@ def _result_log(settings: Settings, sources: list[str], queues: _Queues) -> Iter
         yield Finding("problem", "unfit_queue", name, f"the log of results, {name!r}, {problem}")
     yield from result_log_findings(results, settings)
     yield from _encryption(results, settings, lenders=settings.queues_with_keys)
+
+
+def _flows(settings: Settings, queues: _Queues) -> Iterator[Finding]:
+    lenders = settings.queues_with_keys
+    if settings.queue(RESULTS_LOG) in lenders:
+        lenders = [settings.queue(RESULTS_LOG)]
+    yield from _encryption(queues[settings.queue(FLOWS_QUEUE)], settings, lenders=lenders)
+    if journal := queues.get(settings.queue(JOURNAL_LOG)):
+        yield from _encryption(journal, settings, lenders=lenders)
+        if problem := journal_problem(journal):
+            text = f"the journal of flows, {journal.name!r}, {problem}"
+            yield Finding("problem", "unfit_queue", journal.name, text)
 
 
 def _schedules(deployment: Deployment, facts: Facts, queues: _Queues) -> Iterator[Finding]:

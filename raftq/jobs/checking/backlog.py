@@ -23,7 +23,7 @@ _PLAIN_NAME: Final = re.compile(r"\w[\w.:/<>-]{0,199}")
 
 
 @dataclass(slots=True)
-class _Group:
+class Group:
     """The jobs of one task with one kind of misfit, and the first of them."""
 
     task: str
@@ -46,7 +46,7 @@ class Backlog:
     is_outbox: bool = False
     """Whether the jobs are rows of Django's outbox, on their way to the queue."""
     _malformed: int = 0
-    _groups: dict[tuple[str, str, str], _Group] = field(default_factory=dict)
+    _groups: dict[tuple[str, str, str], Group] = field(default_factory=dict)
 
     def add(self, messages: Iterable[BaseMessage], deployment: Deployment) -> None:
         for message in messages:
@@ -77,7 +77,7 @@ class Backlog:
         is_new = (task, misfit.kind, misfit.name) not in self._groups
         if is_new and len(self._groups) >= _GROUPS_MAX:
             task = _OTHER_TASKS
-        new = _Group(task, misfit, job_id)
+        new = Group(task, misfit, job_id)
         self._groups.setdefault((task, misfit.kind, misfit.name), new).count += 1
 
     def findings(self) -> Iterator[Finding]:
@@ -101,7 +101,7 @@ class Backlog:
             text = f"the jobs in {self._place} cannot be read: {self.refusal}"
             yield Finding("unchecked", "jobs", self.queue, text)
 
-    def _finding(self, group: _Group) -> Finding:
+    def _finding(self, group: Group) -> Finding:
         misfit = group.misfit
         text = (
             f"{self._place} has {counted(group.count, 'job', grouped=True)} of "

@@ -39,6 +39,8 @@ class Deployment(ABC):
 
     has_progress: ClassVar[bool] = False
     """Whether its tasks can report progress."""
+    has_flows: ClassVar[bool] = False
+    """Whether its workers run flows."""
 
     settings: Settings
     work: Workload
@@ -77,6 +79,14 @@ class Deployment(ABC):
     def sender_queues(self) -> list[str]:
         """Return the names of further queues to which the application sends."""
         return []
+
+    def flow_queues(self) -> list[str]:
+        """Return the names of the queues to which its flows may send."""
+        return []
+
+    def planned_misfit(self, _queue_name: str, _call: Call, /) -> Misfit | None:
+        """Judge a call that a flow has yet to send, as `misfit` judges a job."""
+        return None
 
     def promises_result(self, _call: Call, /) -> bool:
         """Whether a job's sender has asked for a result, whatever the new code declares."""

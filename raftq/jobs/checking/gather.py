@@ -8,21 +8,32 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
+from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
 from raftq.client.api import QueueClient
 from raftq.client.client import BaseClient
 from raftq.client.held import HeldMessages
 from raftq.client.results import DEFAULT_SUBSCRIPTION, QueueDescription, QueueSummary
-from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, UnsupportedVersion
+from raftq.errors import (
+    AccessDenied,
+    InvalidArgument,
+    InvalidQueueName,
+    QueueNotFound,
+    UnsupportedVersion,
+)
 from raftq.jobs.checking.backlog import Backlog
 from raftq.jobs.checking.deployment import Deployment
+from raftq.jobs.checking.plans import Plans
 from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.security.permissions import User
 from raftq.worker.recurring import user_of
 
 Progress = Callable[[int, int], None]
 """Takes the number of jobs that were read so far, and their total."""
+
+_NEEDS_RECEIVE: Final = "that needs the permission receive on the whole queue"
 
 
 @dataclass
@@ -57,7 +68,41 @@ async def gather(client: QueueClient[Any], deployment: Deployment, progress: Pro
             facts.backlogs.append(Backlog(name, refusal="the user has no grant on it"))
     described += facts.abandoned
     facts.backlogs += await _read_all(client, facts.user, deployment, described, progress)
+    if deployment.has_flows and isinstance(client, BaseClient):
+        await _gather_flows(client, deployment, facts, progress)
     return facts
+
+
+async def _gather_flows(
+    client: BaseClient[Any], deployment: Deployment, facts: Facts, progress: Progress
+) -> None:
+    """Add the queue of flows, the journal and the plans, if the user sees such a queue."""
+    assert facts.user is not None
+    flows = deployment.settings.queue_prefix + FLOWS_QUEUE
+    journal = deployment.settings.queue_prefix + JOURNAL_LOG
+    for name in filter(facts.user.sees, (flows, journal)):
+        try:
+            facts.queues[name] = await client.get_queue(name)
+        except (QueueNotFound, InvalidQueueName):  # A prefix may leave no room for the name.
+            facts.missing.add(name)
+    if flows not in facts.queues:
+        return
+    described = await client.describe_queue(flows)
+    plans = Plans(flows, described.depth + described.dead)
+    facts.backlogs.append(plans)
+    if not plans.total:
+        return
+    if not facts.user.may("receive", flows):
+        plans.refusal = _NEEDS_RECEIVE
+        return
+    log = facts.queues.get(journal) if facts.user.may("receive", journal) else None
+    with _noting_refusal(plans):
+        report = partial(_report, progress, facts.backlogs)
+        await plans.read_from(client, deployment, described, log, report)
+
+
+def _report(progress: Progress, backlogs: list[Backlog]) -> None:
+    progress(sum(each.read for each in backlogs), sum(each.total for each in backlogs))
 
 
 def _queues_to_look_up(deployment: Deployment) -> Iterator[str]:
@@ -79,10 +124,7 @@ async def _read_all(
     progress: Progress,
 ) -> list[Backlog]:
     backlogs = [Backlog(queue.name, _depth(queue, deployment.subscription)) for queue in queues]
-
-    def report() -> None:
-        progress(sum(each.read for each in backlogs), sum(each.total for each in backlogs))
-
+    report = partial(_report, progress, backlogs)
     for queue, backlog in zip(queues, backlogs, strict=True):
         if not backlog.total:
             continue
@@ -91,7 +133,7 @@ async def _read_all(
         elif deployment.subscription != DEFAULT_SUBSCRIPTION:
             backlog.refusal = f"a check reads only the subscription {DEFAULT_SUBSCRIPTION!r}"
         elif not user.may("receive", queue.name):  # A denied request would count towards an alert.
-            backlog.refusal = "that needs the permission receive on the whole queue"
+            backlog.refusal = _NEEDS_RECEIVE
         else:
             with _noting_refusal(backlog):
                 await _read(client, deployment, queue, backlog, report)

@@ -3,11 +3,19 @@
 import shlex
 from collections.abc import Iterable, Iterator
 
-from raftq.calls.log_names import ABORTS_LOG, FAILURES_LOG, PROGRESS_LOG, SCHEDULES_LOG
+from raftq.calls.log_names import (
+    ABORTS_LOG,
+    FAILURES_LOG,
+    FLOWS_QUEUE,
+    JOURNAL_LOG,
+    PROGRESS_LOG,
+    SCHEDULES_LOG,
+)
 from raftq.jobs.checking.deployment import Deployment, Need
 from raftq.jobs.checking.gather import Facts
 from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.settings import RESULTS_LOG
+from raftq.jobs.flows.holder import NEEDED_GRANTS
 from raftq.security.permissions import User
 
 
@@ -23,7 +31,7 @@ def grant_findings(deployment: Deployment, facts: Facts, *, has_results: bool) -
             f"which it needs to {need.purpose}"
         )
         yield Finding("problem", "grant", need.queue, text, _remedy(user, [need]))
-    optional = _lacking(user, _optional_needs(deployment))
+    optional = _lacking(user, _optional_needs(deployment, facts))
     for purpose in dict.fromkeys(need.purpose for need in optional):
         needs = [need for need in optional if need.purpose == purpose]
         text = f"the user {user.name!r} lacks the optional grants to {purpose}"
@@ -50,9 +58,28 @@ def _needs(deployment: Deployment, facts: Facts, *, has_results: bool) -> Iterat
             if target in facts.missing:
                 yield Need("manage", target, "create that queue")
     yield from deployment.needs()
+    if takes_flows(deployment, facts):
+        yield from _flow_needs(deployment, facts)
 
 
-def _optional_needs(deployment: Deployment) -> Iterator[Need]:
+def takes_flows(deployment: Deployment, facts: Facts) -> bool:
+    """Whether the application has flows, and this worker is meant to run them."""
+    flows = deployment.settings.queue_prefix + FLOWS_QUEUE
+    return flows in facts.queues and facts.user is not None and facts.user.may("receive", flows)
+
+
+def _flow_needs(deployment: Deployment, facts: Facts) -> Iterator[Need]:
+    prefix = deployment.settings.queue_prefix
+    for name in NEEDED_GRANTS:
+        yield Need("send", prefix + name, "run flows")
+        yield Need("receive", prefix + name, "run flows")
+        if prefix + name in facts.missing:
+            yield Need("manage", prefix + name, "run flows")
+    for name in deployment.flow_queues():
+        yield Need("send", prefix + name, "run flows")
+
+
+def _optional_needs(deployment: Deployment, facts: Facts) -> Iterator[Need]:
     """Yield the permissions without which a worker still runs its jobs."""
     prefix = deployment.settings.queue_prefix
     aborting = "stop aborted jobs"
@@ -65,6 +92,11 @@ def _optional_needs(deployment: Deployment) -> Iterator[Need]:
     for name in deployment.work.queue_names:
         yield Need("send", prefix + name, aborting)
     yield Need("send", prefix + FAILURES_LOG, "record where in the code a job has failed")
+    if takes_flows(deployment, facts):
+        yield Need("manage", prefix + JOURNAL_LOG, "remove the journals of ended flows")
+    elif deployment.has_flows and prefix + FLOWS_QUEUE not in facts.missing:
+        # It leaves flows to other workers. Without any grant, it cannot see whether there are some.
+        yield from _flow_needs(deployment, facts)
 
 
 def _lacking(user: User, needs: Iterable[Need]) -> list[Need]:

@@ -45,3 +45,12 @@ def oldest_offset(partition: Partition, subscription: Subscription) -> int | Non
         for offset, _ in partition.timers.scheduled.waiting.missing(start, stop):
             return offset
     return subscription.ready_queue.oldest()
+
+
+def oldest_untaken_offset(subscription: Subscription) -> int | None:
+    """The first message that is ready, or that its last consumer has put off with an error."""
+    delayed = (span for _, span in islice(subscription.delayed, _RANGES_SEARCHED))
+    offsets = [span.start for span in delayed if span.history and span.history[-1].error]
+    if (ready := subscription.ready_queue.oldest()) is not None:
+        offsets.append(ready)
+    return min(offsets, default=None)

@@ -1,6 +1,6 @@
 """`group_describe`: a leader's report on its partitions of a queue, for `describe_queue` and `why`."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -38,6 +38,7 @@ class GroupDescription:
     receives: ReceiveHandler
     forwarder: DeadLetterForwarder
     erasure: Erasure
+    name_of: Callable[[QueueId], str | None]
 
     @serves(ops.GROUP_DESCRIBE)
     async def _group_describe(self, call: ServerCall, fields: ops.DescribeInGroup) -> ops.GroupPart:
@@ -85,7 +86,8 @@ class GroupDescription:
             statuses[name]["rates"]["published"] = round(rate, 1)
         now = call.group.raft.log_time()
         forwarded = self.stats.deaths.recent((group, queue, name), now)
-        failures = failures_of(states, name, now, forwarded)
+        queue_name = self.name_of(queue) or ""
+        failures = failures_of(states, name, now, forwarded, queue_name=queue_name)
         owners = self.stats.session_owners(group)
         receivers = [
             each.name for each in self.stats.receivers() if each.receives_from((group, queue, name))

@@ -29,6 +29,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq import levels
 from raftq.filters import describe_filter
+from raftq.flow_queues import holds_flows
 from raftq.host.alarms import full_text
 from raftq.limits import MAX_FAILED_SPANS, SECOND
 from raftq.near_misses import NearMiss
@@ -309,11 +310,13 @@ def _moving_or_not(state: Situation, total: _Totals) -> Iterator[Reason]:
         yield _empty(state, total)
     yield from failing
     if total.in_flight:
+        outlook = f"Unless they are settled or extended, redelivery begins at {total.when(total.next_expiry)}"
+        if holds_flows(state.queue):
+            outlook = "They are flows, which stay in flight while they wait for their jobs"
         yield Reason(
             "in_flight",
             f"{_messages(total.in_flight)} in flight, delivered and not settled yet: "
-            f"{total.held_by()}. Unless they are settled or extended, redelivery begins at "
-            f"{total.when(total.next_expiry)}",
+            f"{total.held_by()}. {outlook}",
             {"in_flight": total.in_flight, "until": total.next_expiry, "holders": total.holders},
         )
     if total.delayed:

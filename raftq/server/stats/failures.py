@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from raftq.endings import FAILURES
 from raftq.failures import UNKNOWN_TASK
+from raftq.flow_queues import holds_flows
 from raftq.ids import GroupId, QueueId
 from raftq.limits import SECOND
 from raftq.queue.consuming.requeueing import NACKED
@@ -119,9 +120,17 @@ def is_failing(*, retrying: int, repeating: int, settle_rate: float, died: int =
 
 
 def failures_of(
-    partitions: Sequence[Partition], name: str, now: int, forwarded: Sequence[Death]
+    partitions: Sequence[Partition],
+    name: str,
+    now: int,
+    forwarded: Sequence[Death],
+    *,
+    queue_name: str,
 ) -> Failures:
-    """The failures of the subscription `name` in these partitions of one group, at the log time `now`."""
+    """The failures of the subscription `name` in these partitions of one group, at the log time `now`.
+
+    A flow that has outlived some workers is not being retried. It would count as such for weeks.
+    """
     failures = Failures(died=len(forwarded))
     failures.errors.update(death.error[:ERROR_LENGTH_MAX] for death in forwarded if death.error)
     for partition in partitions:
@@ -136,7 +145,8 @@ def failures_of(
             _add_delayed(failures, subscription, partition.next_offset, most)
             delayed_retries = failures.retrying - retrying_elsewhere
             failures.postponed += subscription.delayed.messages - delayed_retries
-            failures.add(_due_spans(partition, subscription, most // 2))
+            if not holds_flows(queue_name):
+                failures.add(_due_spans(partition, subscription, most // 2))
     return failures
 
 

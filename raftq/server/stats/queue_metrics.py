@@ -87,7 +87,7 @@ _SUBSCRIPTION_GAUGES: Final[dict[str, tuple[str, Callable[[SubscriptionSample], 
         lambda sample: sample.failed_spans / MAX_FAILED_SPANS,
     ),
     "raftq_queue_oldest_message_age_seconds": (
-        "Age of the oldest unacknowledged message that is due; aggregate with max.",
+        "Age of the oldest unacknowledged message that is due, except flows that a worker holds; aggregate with max.",
         lambda sample: sample.oldest_age_us / SECOND,
     ),
     "raftq_queue_consumers": (

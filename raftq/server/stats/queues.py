@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from raftq.flow_queues import holds_flows
 from raftq.host import Group
 from raftq.ids import GENERATION_OFFSETS, Micros, Offset, Partition, QueueId
 from raftq.limits import KIB, SECOND
@@ -179,7 +180,10 @@ def sample_queue(
             sample.failed_spans = subscription.failed_spans
             sample.deliverable = subscription.deliverable
             sample.limit = holding_limit(subscription, group.raft.log_time())
-            oldest = backlog.oldest_offset(partition, subscription)
+            if holds_flows(queue_name):
+                oldest = backlog.oldest_untaken_offset(subscription)
+            else:
+                oldest = backlog.oldest_offset(partition, subscription)
             since = published_at(group, queue, partition.number, oldest)
             if since is not None:
                 sample.oldest_age_us = max(group.raft.log_time() - since, 0)
@@ -194,7 +198,7 @@ def sample_queue(
         now = group.raft.log_time()
         forwarded = deaths.recent((group.group, queue, name), now)
         if sample.ready or sample.in_flight or sample.delayed or sample.dead or forwarded:
-            failures = failures_of(partitions, name, now, forwarded)
+            failures = failures_of(partitions, name, now, forwarded, queue_name=queue_name)
             sample.died = failures.died
             sample.retrying = failures.retrying
             sample.repeating = failures.repeating

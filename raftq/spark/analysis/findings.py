@@ -9,6 +9,7 @@ from dataclasses import replace
 from statistics import median_low
 from typing import Final, NamedTuple
 
+from raftq.flow_queues import holds_flows
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import (
     BadPeriod,
@@ -36,7 +37,7 @@ from raftq.spark.analysis.problems import (
     SLOW_IN_FLIGHT,
     Problem,
 )
-from raftq.spark.analysis.span_findings import with_findings_on_span
+from raftq.spark.analysis.span_findings import findings_on_flows, with_findings_on_span
 from raftq.spark.analysis.spikes import Spike, spike_in, suspects_of
 
 _SLOW_FACTOR: Final = 5
@@ -53,6 +54,10 @@ _BATCH_SPAN_SECONDS_MIN: Final = 1_800
 """A shorter span cannot show that a subscription is idle between batches."""
 _BATCH_SPAN_FACTOR: Final = 4
 """A subscription that spends more than a quarter of the span on one batch is not idle between batches."""
+
+_FLOWS_NOTE: Final = (
+    "Flows stay in flight while they wait for their jobs, so that time is not judged."
+)
 
 _OF_LOAD: Final = frozenset((kinds.ARRIVALS_ROSE, kinds.OVERLOADED, kinds.SLOTS_TAKEN))
 _OF_HALTS: Final = frozenset(
@@ -86,6 +91,9 @@ class Verdict(NamedTuple):
 def verdict_on(totals: Totals, details: Details | None, circumstances: Circumstances) -> Verdict:
     if needs_no_consumer(totals):
         return Verdict(note="It is a log that nobody consumed, so it is not judged.")
+    if holds_flows(totals.name):
+        problems_of_flows = findings_on_flows(totals, details, circumstances.limits)
+        return Verdict(problems_of_flows, note=_FLOWS_NOTE)
     if details is None:
         return Verdict(with_findings_on_span([], totals, None, circumstances.limits))
     problems: list[Problem] = []

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from raftq.flow_queues import holds_flows
 from raftq.limits import SECOND
 from raftq.spark.analysis import columns, rollups
 from raftq.spark.analysis.aggregates import HOLD_SECONDS_MIN, Neighbor, Share, Stretch, Usage
@@ -83,6 +84,8 @@ def neighbors_of(sums: Rollups, watches: Sequence[Watch]) -> list[list[Neighbor]
             )
     found: list[list[Neighbor]] = [[] for _ in watches]
     for row in sums[_USAGE].to_pylist():
+        if holds_flows(row["name"]):  # They take no slot, however long they are in flight.
+            continue
         neighbor = Neighbor(
             name=row["name"],
             subscription=row["subscription"],

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
+from raftq.flow_queues import holds_flows
 from raftq.limits import SECOND
 from raftq.past.record import utc
 from raftq.spark.analysis import figures
@@ -64,7 +65,7 @@ class SubscriptionReport(NamedTuple):
             *map(figures.duration, durations),
             figures.percentage(totals.slo_share if is_judged else None),
             figures.duration(totals.completion.p99),
-            str(totals.late) if is_judged else figures.NOTHING,
+            str(totals.late) if is_judged and not holds_flows(totals.name) else figures.NOTHING,
         )
 
 
@@ -171,7 +172,7 @@ def task_rows(queues: Sequence[SubscriptionReport]) -> list[tuple[str, ...]]:
     tasks = [
         (figures.label(queue.totals.name, queue.totals.subscription), task)
         for queue in queues
-        if not needs_no_consumer(queue.totals)
+        if not needs_no_consumer(queue.totals) and not holds_flows(queue.totals.name)
         for task in queue.totals.tasks
     ]
     tasks.sort(key=lambda pair: _trouble(pair[1]), reverse=True)

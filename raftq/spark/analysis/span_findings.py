@@ -69,15 +69,7 @@ def with_findings_on_span(
     limits: Sequence[LimitsChange],
 ) -> list[Problem]:
     """All findings on a subscription. `details` is None if too many others ranked higher."""
-    template = Problem(
-        kind="",
-        name=totals.name,
-        subscription=totals.subscription,
-        title="",
-        explanation="",
-        count=0,
-        facts=facts_of_span(totals, limits),
-    )
+    template = _template(totals, limits)
     problems = list(of_periods)
     if details is None:
         problems += _unexplained(template, totals)
@@ -97,6 +89,31 @@ def with_findings_on_span(
     if explained < MOST * totals.failed:
         problems += _failures(template, totals, details)
     return [*problems, *_removed(template, totals), *_dead(template, totals, details, deadliest)]
+
+
+def findings_on_flows(
+    totals: Totals, details: Details | None, limits: Sequence[LimitsChange]
+) -> list[Problem]:
+    """All findings on a queue of flows: long waits for a worker, and losses."""
+    template = _template(totals, limits)
+    explanation = (
+        "No worker took them in time. A worker takes flows only with their grants and key."
+    )
+    waits = [replace(each, explanation=explanation) for each in _unexplained(template, totals)]
+    dead = _dead(template, totals, details or Details(), None)
+    return [*waits, *_removed(template, totals), *dead]
+
+
+def _template(totals: Totals, limits: Sequence[LimitsChange]) -> Problem:
+    return Problem(
+        kind="",
+        name=totals.name,
+        subscription=totals.subscription,
+        title="",
+        explanation="",
+        count=0,
+        facts=facts_of_span(totals, limits),
+    )
 
 
 def _crashes(details: Details) -> Iterator[_Standing]:

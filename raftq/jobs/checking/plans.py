@@ -1,0 +1,130 @@
+"""Finds the calls that unfinished and dead flows have yet to make, and that the new code could not run."""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import Any, Final, NamedTuple
+
+from raftq.calls.flows.journal import Journal
+from raftq.calls.flows.plan import NewerPlan, PlannedCall, decode_plan
+from raftq.calls.flows.state import FlowState
+from raftq.calls.format import MalformedTask, decode
+from raftq.calls.ids import JobId
+from raftq.client.client import BaseClient
+from raftq.client.held import Held, HeldMessages
+from raftq.client.results import QueueDescription, QueueSummary
+from raftq.endings import FORMER_DEAD_LETTERS
+from raftq.errors import RaftqError
+from raftq.jobs.checking.backlog import Backlog, Group
+from raftq.jobs.checking.deployment import Deployment, Misfit
+from raftq.jobs.core.findings import Finding
+from raftq.jobs.core.monitor import application_with
+from raftq.plurals import counted
+from raftq.task_groups import at_most
+
+_JOURNALS_AT_ONCE: Final = 16
+_NEWER: Final = Misfit("unchecked", "jobs", "its plan needs a later release of raftq")
+
+
+class _Misfits(NamedTuple):
+    """The calls of one flow that could not run, each with its task. `on_failure` has the number None."""
+
+    flow: JobId
+    is_dead: bool
+    calls: list[tuple[int | None, str, Misfit]]
+
+
+class Plans(Backlog):
+    """What was read of the queue of flows. A flow counts as one job, and a finding counts calls."""
+
+    async def read_from(
+        self,
+        client: BaseClient[Any],
+        deployment: Deployment,
+        queue: QueueDescription,
+        journal: QueueSummary | None,
+        report: Callable[[], None],
+    ) -> None:
+        """Without the `journal`, all calls of a plan count. Raises: RaftqError."""
+        application = application_with(deployment.settings)
+
+        async def count(found: _Misfits) -> None:
+            state = FlowState()
+            if journal is not None:
+                state = await _state_in(Journal(client, application, journal, found.flow))
+            self._count_pending(found, state)
+
+        messages = await HeldMessages.open(client, queue.name)
+        for each in queue.partitions:
+            steps = messages.walk(
+                each.partition,
+                range(each.next_offset),
+                tried=None,
+                keeps=lambda row: row.reason not in FORMER_DEAD_LETTERS,
+            )
+            async for step in steps:
+                self.unreadable += step.unreadable
+                # Validators and imports are the application's code, which may block or use this client.
+                misfits = await asyncio.to_thread(self._judge, step.found, deployment)
+                await at_most(_JOURNALS_AT_ONCE, map(count, misfits))
+                report()
+
+    def _judge(self, plans: Iterable[Held], deployment: Deployment) -> list[_Misfits]:
+        """Return the flows that have a misfit. Only their journals need to be read."""
+        found = []
+        for held in plans:
+            self.read += 1
+            self.total = max(self.total, self.read)
+            try:
+                found.append(_misfits_of(held, deployment))
+            except MalformedTask:
+                self._malformed += 1
+        return [each for each in found if each.calls]
+
+    def _count_pending(self, found: _Misfits, state: FlowState) -> None:
+        """A member that is under way is a job in its own queue, and is judged there."""
+        if state.is_aborted:
+            return
+        for member, task, misfit in found.calls:
+            is_under_way = member in state.placed and not found.is_dead
+            if member not in state.succeeded and not is_under_way:
+                self._count(task, misfit, str(found.flow))
+
+    def _finding(self, group: Group) -> Finding:
+        misfit = group.misfit
+        text = (
+            f"the flows in {self.queue!r} have yet to make {counted(group.count, 'call', grouped=True)} "
+            f"of {group.task:.200}, such as the flow {group.first_id:.200}: {misfit.reason}"
+        )
+        remedy = misfit.remedy
+        if misfit.kind == "problem":
+            remedy += ". Or abort those flows, and purge the dead ones"
+        return Finding(misfit.kind, misfit.name, self.queue, text, remedy)
+
+
+def _misfits_of(held: Held, deployment: Deployment) -> _Misfits:
+    """Raises: MalformedTask."""
+    message = held.message
+    own_call = decode(message.body)
+    found = _Misfits(JobId.of(own_call, message), held.detail.state == "dead", [])
+    try:
+        plan = decode_plan(message.body)
+    except NewerPlan:
+        return found._replace(calls=[(None, own_call.task, _NEWER)])
+    calls: list[tuple[int | None, PlannedCall]] = list(enumerate(plan.calls))
+    if plan.on_failure is not None:
+        calls.append((None, plan.on_failure))
+    for member, planned in calls:
+        call = planned.call
+        if misfit := deployment.planned_misfit(planned.queue, call):
+            found.calls.append((member, call.task, misfit))
+    return found
+
+
+async def _state_in(journal: Journal) -> FlowState:
+    """A journal that cannot be decrypted or decoded counts as empty. An outage raises a `RaftqError`."""
+    try:
+        await journal.read()
+    except RaftqError as error:
+        if error.retriable:
+            raise
+    return journal.state
