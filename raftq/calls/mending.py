@@ -22,7 +22,8 @@ from raftq.calls.scan import JobScan, Leg, Selection
 from raftq.calls.seen import WAITING, Place, SeenJob
 from raftq.client.client import AsyncClient
 from raftq.client.held import HeldMessages
-from raftq.errors import AccessDenied
+from raftq.errors import AccessDenied, InvalidArgument
+from raftq.flow_queues import holds_flows
 from raftq.plurals import counted
 
 Action = Literal["retry", "cancel"]
@@ -30,6 +31,14 @@ ACTS_ON: Final[dict[Action, tuple[str, ...]]] = {"retry": ("dead",), "cancel": W
 
 _CHANGED_TOGETHER: Final = 1_000
 _FLOW_HAS_BEGUN: Final = "the flow has begun, and its jobs would go on; abort it instead"
+
+
+def refuse_plans(queue: str) -> None:
+    """Apply rule 4 to the tools that cancel any message, and read no journal. Raises: InvalidArgument."""
+    if holds_flows(queue):
+        raise InvalidArgument(
+            f"the queue {queue!r} holds flows, whose jobs would go on; stop one with `raftq job abort ID`"
+        )
 
 
 @dataclass(slots=True)

@@ -1,5 +1,6 @@
 """Flows on the command line and in the dashboard."""
 
+import asyncio
 import json
 import re
 import threading
@@ -16,6 +17,8 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.calls.flows.overview import FlowOverview, StepOverview
+from raftq.calls.resolving import find_job
+from raftq.calls.situation import read_situation
 from raftq.cli.main import app
 from raftq.jobs import JobFailed, Jobs
 
@@ -53,8 +56,8 @@ class Album:
             self.site.admin.grant(name, permissions, queues=self.prefix + queue)
         return self.site.admin.create_token(name).secret
 
-    def application(self, token):
-        jobs = Jobs(self.site.url, queue_prefix=self.prefix, token=token)
+    def application(self, token, **options):
+        jobs = Jobs(self.site.url, queue_prefix=self.prefix, token=token, **options)
         jobs.resize = jobs.task(name="resize", reject_on=ValueError)(self._resize)
         jobs.publish = jobs.task(name="publish")(self._publish)
         return self.stack.enter_context(closing(jobs))
@@ -88,11 +91,11 @@ class Album:
                 worker.stop()
                 running.result()
 
-    def run(self, *words, token=None):
+    def run(self, *words, token=None, group="job", status=0):
         (self.directory / "token").write_text(token or self.token)
         login = ["--url", self.site.url, "--token-file", str(self.directory / "token")]
-        result = CliRunner().invoke(app, ["job", *words, *login], catch_exceptions=False)
-        assert result.exit_code == 0, result.output
+        result = CliRunner().invoke(app, [group, *words, *login], catch_exceptions=False)
+        assert result.exit_code == status, result.output
         return result
 
     def shown(self, job_id, **options):
@@ -139,7 +142,7 @@ def test_a_dead_flow_names_its_member_and_a_retry_goes_on(album, way):
         assert album.shown(member["id"])["member_of"] == {"id": job.id, "step": 1}
         assert f"flow: {job.id}, step 1" in album.run("show", member["id"]).stdout
         assert f"Flow {job.id}" in album.page(member["id"])
-        assert "raftq.flow(4 calls in 2 steps: resize to publish)" in album.run("list").stdout
+        assert "raftq.flow(4 calls in 2 steps, ending with publish)" in album.run("list").stdout
 
         album.broken.clear()
         if way == "button":
@@ -183,6 +186,10 @@ def test_only_a_flow_that_has_not_begun_is_cancelled(album):
     assert "abort it instead" in album.run("cancel", begun.id).stdout
     refusal = album.site.visitor.post("/ui/jobs/job/cancel", id=begun.id)
     assert "abort it instead" in refusal.text
+    by_position = ["cancel", album.flows, "0/0", "--ready"]
+    assert "raftq job abort" in album.run(*by_position, group="queue", status=1).stderr
+    refusal = album.site.visitor.post(f"/ui/queues/{album.flows}/cancel", partition=0, offset=0)
+    assert "holds flows" in refusal.text
     blind = album.user(["send", "receive"], "raftq-flows")
     assert "may have begun" in album.run("cancel", begun.id, token=blind).stdout
     words = ["cancel", "--queue", album.flows, "--task", "raftq.flow", "--json"]
@@ -231,6 +238,41 @@ def test_a_user_with_fewer_grants_sees_the_rest(album):
     result = album.run("show", job.id, token=album.user(["receive"], "*"))
     assert re.search(r"1 +running +resize +3", result.stdout)
     assert f"send permission on {album.prefix}default" in result.stderr
+
+
+def test_a_waiting_flow_is_no_risk_unless_no_worker_takes_it(album):
+    token = album.site.admin.create_token("admin").secret
+
+    def risks():
+        report = album.run("check", "--json", group="cluster", token=token, status=1).stdout
+        texts = [each["text"] for each in json.loads(report)["risks"]]
+        return [text for text in texts if album.prefix in text]
+
+    job = album.start(delay="1h")
+    [risk] = risks()
+    assert album.flows in risk
+    with album.working():
+        until(lambda: album.states(job) == ["running", "pending"])
+        assert risks() == []
+
+
+def test_a_reader_without_the_key_of_the_journal_sees_the_plan(album):
+    keys = {album.flows: b"f" * 32, f"{album.prefix}raftq-journal": b"j" * 32}
+    jobs = album.application(album.token, encryption_keys={**keys, "*": b"k" * 32})
+    with jobs.flow() as flow:
+        flow.add(jobs.publish.using(delay="1h"))
+
+    async def read(keys):
+        url = album.site.url
+        async with raftq.AsyncClient(url, token=album.token, encryption_keys=keys) as client:
+            situation = await read_situation(client, await find_job(client, flow.job.id, None))
+        return [step.state for step in situation.flow.steps], situation.problems
+
+    with album.working(jobs):
+        until(lambda: asyncio.run(read(keys)) == (["running"], []))
+    states, [problem] = asyncio.run(read({album.flows: keys[album.flows]}))
+    assert states == ["unknown"]
+    assert "key" in problem
 
 
 @pytest.mark.parametrize("plan", ['{"format": 99}', "7"])

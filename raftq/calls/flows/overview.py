@@ -191,9 +191,7 @@ def _summary(plan: Plan) -> str:
     steps = counted(len(plan.step_sizes), "step", grouped=True)
     if not plan.calls:
         return calls
-    first, last = plan.calls[0].call.task, plan.calls[-1].call.task
-    tasks = first if first == last else f"{first} to {last}"
-    return f"{calls} in {steps}: {tasks}"
+    return f"{calls} in {steps}, ending with {plan.calls[-1].call.task}"
 
 
 def _on_failure_of(plan: Plan) -> str | None:

@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from raftq.calls.mending import refuse_plans
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.message_names import MessagesArgument, find_messages, read_names
 from raftq.cli.framework.options import (
@@ -195,6 +196,7 @@ def cancel(
     chosen = read_names(positions)
 
     async def cancel_chosen(client: AsyncClient) -> int:
+        refuse_plans(name)
         return await client.cancel(name, await find_messages(client, name, chosen), ready=ready)
 
     cancelled = with_client(servers, cancel_chosen)

@@ -27,8 +27,9 @@ _FURTHER_SECONDS: Final = 10.0
 _SCHEDULES_SECONDS: Final = 3.0
 _QUICK_FINISHED_MAX: Final = 2_000
 _QUICK_QUEUES_MAX: Final = 20
+_QUICK_STEPS_MAX: Final = 500
 _SLOW_REFRESH_SECONDS: Final = 20
-"""For a page that has looked for successes in more messages or queues than those."""
+"""For a page that has looked for successes in more messages or queues than those, or read a longer flow."""
 _LIVE_MESSAGES_MAX: Final = 2_000
 """A page that has read more does not refresh itself, which would keep the gateway busy."""
 
@@ -154,11 +155,13 @@ def _partial_states(census: Census, queue: QueueStats | None, hidden: set[str]) 
 async def job(visit: Visit, params: Params) -> Context:
     story = await find_story(visit, params)
     situation = await read_situation(visit.client, story)
+    steps = len(situation.flow.steps) if situation.flow else 0
     return outcome_of(params) | {
         "story": story,
         "situation": situation,
         "is_unfinished": story.state in ABORTABLE,
         # Any other name would repeat a search of the queues.
         "is_live": story.state in ABORTABLE and params.get("id") == story.id,
+        "refresh_seconds": _SLOW_REFRESH_SECONDS if steps > _QUICK_STEPS_MAX else "",
         "why_still_running": why_still_running(story),
     }

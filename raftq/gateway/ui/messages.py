@@ -6,6 +6,7 @@ from typing import Final
 from urllib.parse import urlencode
 from uuid import uuid4
 
+from raftq.calls.mending import refuse_plans
 from raftq.calls.names import NamedPosition, SqsId, parse_name
 from raftq.calls.resolving import find_message, recent_position
 from raftq.client.browse import FINISHED, RETRYING, WAITING, Browser, Page, Peeked, Position
@@ -173,6 +174,7 @@ async def cancel(visit: Visit, params: Params) -> str:
     if partition is None or offset is None:
         raise InvalidArgument("give the partition and offset of a message")
     await visit.require_same_queue(name, integer(params, "queue_id"))
+    refuse_plans(name)
     positions = [(partition, offset)]
     # A scheduled message needs no opt-in to feature level 6, so try without one first.
     cancelled = await visit.client.cancel(name, positions)
