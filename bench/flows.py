@@ -7,6 +7,7 @@ It needs Linux, and `redis-server` for Celery. docs/benchmarks.md describes the 
 """
 
 import argparse
+import gc
 import json
 import secrets
 import sys
@@ -79,6 +80,7 @@ def _cost(work: Callable[[], object], site: Site, worker: int) -> dict[str, floa
             "server_cpu": costs_of(site.servers).cpu_seconds,
         }
 
+    gc.collect()  # Celery's earlier results unsubscribe when they are freed.
     before = clocks()
     began, began_cpu = time.perf_counter(), time.process_time()
     work()

@@ -3,7 +3,7 @@
 import gc
 import os
 import sys
-from typing import Final
+from typing import Any, Final
 
 from celery import Celery, chain, chord
 
@@ -12,6 +12,11 @@ _WAIT_SECONDS: Final = 120
 
 def _echo(number: int) -> int:
     return number
+
+
+def _run(canvas: Any) -> None:
+    """Wait for the last result alone. Watching the others for errors would slow the sender."""
+    canvas.delay().get(_WAIT_SECONDS, follow_parents=False)
 
 
 class OnCelery:
@@ -31,11 +36,11 @@ class OnCelery:
 
     def fan_in(self, count: int) -> None:
         members = [self._echo.si(number) for number in range(count - 1)]
-        chord(members, self._echo.si(count), app=self.app).delay().get(_WAIT_SECONDS)
+        _run(chord(members, self._echo.si(count), app=self.app))
 
     def chain(self, count: int) -> None:
         steps = [self._echo.si(number) for number in range(count)]
-        chain(*steps, app=self.app).delay().get(_WAIT_SECONDS)
+        _run(chain(*steps, app=self.app))
 
     def close(self) -> None:
         gc.collect()  # A result unsubscribes when it is freed, and needs its Redis for that.
