@@ -10,9 +10,11 @@ from support.server_world import World
 import raftq
 from raftq.client.waiting import WAIT_SECONDS, MessageWaits
 from raftq.limits import LAZY_ACK_MICROS, SECOND
+from raftq.raft import replication
+from raftq.raft.core import APPLY_ENTRIES
 from raftq.server.handlers import awaited
 from raftq.task_groups import cancel_all
-from raftq.wire import cbor
+from raftq.wire import cbor, requests
 from raftq.wire import operations as ops
 from raftq.wire.errors import NotLeader
 from raftq.wire.frames import FrameKind
@@ -320,3 +322,34 @@ def test_a_leader_that_is_cut_off_reports_no_ending(is_finished):
         with pytest.raises(NotLeader):
             wire.reply(response)
         assert held(world) == 0
+
+
+def test_a_deposed_leader_reports_no_death_from_before_a_redrive(monkeypatch):
+    """It applies its successor's first append before it notices that it no longer leads."""
+    # The old leader is as patient with its followers as on a very slow network.
+    monkeypatch.setattr(replication, "has_active_quorum", lambda *_: True)
+    with World(groups=1) as world:
+        queue = world.connect().create("q", partitions=1)
+        number = queue["partitions"][0]["group"]
+        old = world.leader(number)
+        others = [name for name in world.names if name != old]
+        outdated = world.connect(old)
+        outdated.publish(queue, [b"x"])
+        world.run(3)  # Until the leader has nothing more to append.
+        world.isolate(old)
+        wire = world.connect(world.leader(number, among=others))
+        session = wire.open_session(number)
+        wire.settle(session, queue, wire.receive(session, queue), requests.NACK, reject=True)
+        for _ in range(APPLY_ENTRIES):  # The redrive is then applied in a later step than the death.
+            wire.publish(queue, [b"y"])
+        wire.control(**ops.REDRIVE(name="q", subscription="default", dry_run=False))
+        response = outdated.ask(FrameKind.CONTROL, request_for(queue))
+        world.until(lambda: held(world))
+        # New links begin with an append, unless a reply to a heartbeat deposes the old leader first.
+        monkeypatch.setattr(world.group(old, number).outbox, "send", Mock())
+        for name in others:
+            world.fabric.reset_connections(old, name)
+        world.run(0.1)
+        world.fabric.heal()
+        with pytest.raises(NotLeader):
+            outdated.reply(response)

@@ -45,6 +45,7 @@ class AwaitOperation:
     ) -> ops.FinishedMessages:
         """One confirmation is enough, because every later state also arises during the call."""
         offsets = ops.unpack_offsets(fields["offsets"])
+        term = call.group.raft.term
         partition = _partition_to_wait_in(call, fields, offsets) or await _confirmed_partition(call)
         if fields["id"] != partition.queue:
             return {"offsets": offsets, "statuses": [_row(UNKNOWN, 0)] * len(offsets)}
@@ -52,7 +53,8 @@ class AwaitOperation:
         if not is_any_finished and call.group.leading:
             place = Place(partition.queue, partition.number, fields["subscription"])
             await self._awaited.wait(call.request, call.group, place, offsets, fields["wait_us"])
-        if not call.group.leading:
+        # A deposed leader applies its successor's first entries while it still counts as `leading`.
+        if not call.group.leading or call.group.raft.term != term:
             raise call.group.redirect()
         partition = open_partition(call.machine, *call.partition)
         subscription = _subscription(partition, fields)
@@ -67,8 +69,8 @@ def _partition_to_wait_in(
     """Return the partition if the request can wait without confirming the leadership; otherwise None.
 
     That is so if the whole log is applied and none of the messages is finished. Only an entry that is
-    appended later can then finish one, and its commit is the confirmation. A deposed leader commits
-    nothing, so it cannot report a death from before a redrive. An empty reply claims nothing.
+    appended later can then finish one, and its commit in the same term is the confirmation. A deposed
+    leader commits nothing, so it cannot report a death from before a redrive. An empty reply claims nothing.
     """
     group = call.group
     if not group.leading or group.applied_index != group.raft.last_index:
