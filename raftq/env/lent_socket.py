@@ -51,10 +51,14 @@ class _Bell:
         self.ends: tuple[int, ...] = ()
         self.ends = os.pipe()
 
+    def close(self) -> None:
+        ends, self.ends = self.ends, ()
+        for end in ends:
+            close_descriptor(end)
+
     def __del__(self) -> None:
         with suppress(ImportError, TypeError):  # The interpreter is ending.
-            for end in self.ends:
-                close_descriptor(end)
+            self.close()
 
 
 def _raise_if_foreign(error: OSError) -> None:
@@ -137,5 +141,9 @@ class LentSocket:
         self._socket.close()
 
     def drop_after_fork(self) -> None:
-        """In a forked child: close its descriptor, and wake nobody in the parent."""
+        """In a forked child: close its descriptors, and wake nobody in the parent.
+
+        It cannot wait for a finalizer. A daemon closes what it has inherited, and the numbers then belong to its files.
+        """
         self._socket.close()
+        self._bell.close()

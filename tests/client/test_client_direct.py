@@ -381,6 +381,24 @@ client.send(queue, b"parent")
 warm_up()
 """
 
+_DAEMON = """
+import os, sys, raftq
+from raftq.client.transport import connection
+connection.TICK_SECONDS = 30
+client, queue = raftq.Client(sys.argv[1]), sys.argv[2]
+calls = -1
+while calls != client._bridge.calls:
+    calls = client._bridge.calls
+    client.send(queue, b"warm-up")
+if os.fork() == 0:
+    os.closerange(3, 100)
+    files = [os.open(os.devnull, os.O_RDONLY) for _ in range(3, 100)]
+    client.send(queue, b"daemon")
+    assert all(os.path.samestat(os.fstat(each), os.stat(os.devnull)) for each in files)
+    sys.exit()
+assert os.wait()[1] == 0
+"""
+
 _GREENLETS = """
 from gevent import monkey; monkey.patch_all()
 import sys, raftq
@@ -394,8 +412,8 @@ with raftq.Client(sys.argv[1]) as client:
 
 @pytest.mark.parametrize(
     ("program", "expected"),
-    [(_FORKING, [b"child", b"parent"]), (_GREENLETS, [b"20 calls"])],
-    ids=["fork", "gevent"],
+    [(_FORKING, [b"child", b"parent"]), (_DAEMON, [b"daemon"]), (_GREENLETS, [b"20 calls"])],
+    ids=["fork", "daemon", "gevent"],
 )
 def test_other_kinds_of_process(plain_node, program, expected):
     queue = next(_names)
