@@ -79,6 +79,16 @@ def test_a_forwarded_receive_is_answered_early(world):
     assert site.predictor.answered == 1
 
 
+@pytest.mark.parametrize("action", ["purge_queue", "redrive"])
+def test_a_finished_purge_or_redrive_does_not_end_early_responses(world, action):
+    site = Site(world, priorities=3)
+    world.carry_out(lambda client: getattr(client, action)("q"))
+    heard = site.wait()
+    site.publish()
+    assert bodies_of(site.worker.delivered(heard)) == [b"job"]
+    assert site.predictor.answered == 1
+
+
 def test_a_lone_publish_is_answered_early(world):
     site = Site(world)
     for offset in range(3):
