@@ -149,6 +149,14 @@ def batch_span(queue: str, server: Server, headers: Any, bodies: object) -> Send
     return SendSpan(queue, server, headers, len(bodies) if isinstance(bodies, Sequence) else 0)
 
 
+def continuing(headers: Mapping[str, Any]) -> dict[str, str]:
+    """Return the headers by which a new message joins the trace of one with these headers."""
+    carrier: dict[str, str] = {}
+    if is_enabled:
+        _api()[1].inject(carrier, _extract(headers))
+    return carrier
+
+
 def _carrier(span: Any) -> dict[str, str]:
     """Without an SDK a span may have no context. The caller's is passed on then."""
     _, propagate, trace = _api()

@@ -4,7 +4,6 @@ It is a plain handler for async tasks too. It returns their coroutines, which th
 one event loop.
 """
 
-import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -155,8 +154,12 @@ class JobHandler(SupervisedHandler):
         return self._flows is not None and await self._flows.has_work()
 
     async def close(self, seconds: float) -> None:
-        parts = [self._notes, self._flows]
-        await asyncio.gather(*(part.close(seconds) for part in parts if part is not None))
+        if self._notes is not None:
+            await self._notes.close(seconds)
+
+    async def end_other_work(self, seconds: float) -> None:
+        if self._flows is not None:
+            await self._flows.close(seconds)
 
     def _log_queues(self) -> None:
         for name in self._plan.queue_names:

@@ -287,12 +287,18 @@ class JobDispatcher:
             seconds = self._deadline.closing_seconds()
             await asyncio.gather(
                 self._runner.close(seconds),
-                self._close_consumers(seconds),
+                self._end_deliveries(seconds),
                 flush(self._policy.supervised, seconds),
                 close(self._policy.supervised, seconds),
             )
         if self._error is not None:
             raise self._error
+
+    async def _end_deliveries(self, seconds: float) -> None:
+        end = self._loop.time() + seconds
+        await self._close_consumers(seconds)
+        if self._policy.supervised is not None:
+            await self._policy.supervised.end_other_work(max(end - self._loop.time(), 0))
 
     async def _close_consumers(self, seconds: float) -> None:
         try:

@@ -118,6 +118,10 @@ class SupervisedHandler(ABC):
         """Return whether it may be about to add jobs, so that a burst must go on. Raises: RaftqError."""
         return False
 
+    async def end_other_work(self, seconds: float) -> None:
+        """End that work in time. Called on the client's thread, once the last acks are stored."""
+        del seconds
+
     async def close(self, seconds: float) -> None:
         """End in time what `open` has begun. Called on the client's thread, after the last job."""
         del seconds

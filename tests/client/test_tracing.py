@@ -313,3 +313,16 @@ def test_a_job_continues_the_trace_and_names_its_task(node, spans, is_async):
     assert send.parent.span_id == request.get_span_context().span_id
     assert process.attributes["messaging.raftq.task"] == "traced"
     jobs.close()
+
+
+def test_the_steps_of_a_flow_continue_the_senders_trace(node, spans):
+    jobs = Jobs(node.url, queue_prefix=f"jobs-{next(_numbers)}.")
+    task = jobs.task(name="traced")(lambda: None)
+    with current("request") as request, jobs.flow() as flow:
+        flow.add(task)
+        flow.then(task)
+    jobs.worker(burst=True).run()
+    traces = [span.context.trace_id for span in spans("process")]
+    assert traces == [request.get_span_context().trace_id] * 2
+    assert not [span for span in spans("receive") if span.name.endswith("raftq-flows")]
+    jobs.close()

@@ -7,89 +7,28 @@ from collections import Counter
 from dataclasses import dataclass
 from decimal import Decimal
 
+import jobs_album
 import jobs_world as world
 import pytest
+from jobs_album import Album, failure_of, retry, wait_for_members
 from jobs_world import working
 from support.waiting import until
 from typer.testing import CliRunner
 
-import raftq
-from raftq.calls.mending import Mending
-from raftq.calls.resolving import find_job
 from raftq.cli.main import app
 from raftq.errors import InvalidArgument, InvalidCall, MessageTooLarge
-from raftq.jobs import JobFailed, Progress, current
+from raftq.jobs import Progress, current
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs
+quick_discovery = jobs_album.quick_discovery
 
 pytestmark = pytest.mark.cluster
-
-
-@pytest.fixture(autouse=True)
-def quick_discovery(monkeypatch):
-    monkeypatch.setattr("raftq.jobs.flows.holder._LOOK_SECONDS", 0.05)
-    monkeypatch.setattr("raftq.jobs.core.abort_watch._LOOK_SECONDS", 0.05)
 
 
 @dataclass
 class Price:
     amount: Decimal
-
-
-class Album:
-    """An application that notes what it runs. A photo in `broken` fails."""
-
-    def __init__(self, jobs, **options):
-        self.jobs = jobs
-        self.runs = []
-        self.broken = set()
-        self.failures = []
-        self.resize = jobs.task(name="resize", reject_on=ValueError, **options)(self._resize)
-        self.publish = jobs.task(name="publish")(self._publish)
-        self.mark_failed = jobs.task(name="mark_failed")(self._mark_failed)
-
-    def _resize(self, photo: int) -> int:
-        self.runs.append(photo)
-        if photo in self.broken:
-            raise ValueError(f"photo {photo} is broken")
-        return photo * 10
-
-    def _publish(self) -> list[int]:
-        self.runs.append("publish")
-        return [job.result() for job in current().previous]
-
-    def _mark_failed(self):
-        self.failures.append(current().failure)
-
-    def start(self, count, resize=None):
-        with self.jobs.flow() as flow:
-            for photo in range(count):
-                flow.add(resize or self.resize, photo)
-            flow.then(self.publish)
-            flow.on_failure(self.mark_failed)
-        return flow.job
-
-
-def failure_of(job):
-    with pytest.raises(JobFailed) as failed:
-        job.result(60)
-    return failed.value
-
-
-def retry(cluster, job):
-    async def run():
-        async with raftq.AsyncClient(cluster.url) as client:
-            story = await find_job(client, job.id, None)
-            mending = Mending(client, "retry")
-            await mending.change([story.seen])
-            assert mending.changed == 1
-
-    asyncio.run(run())
-
-
-def wait_for_members(client, queue, count):
-    until(lambda: client.describe_queue(queue).depth == count)
 
 
 @pytest.mark.parametrize("count", [0, 1, 300])
@@ -369,13 +308,14 @@ def test_only_the_journals_of_ended_flows_are_removed(create, client, prefix):
 
 def test_add_refuses_what_cannot_work(create, client, prefix):
     client.create_queue(prefix + "windowless")
-    jobs = create(queues={"off": {"dedup_window": "0s"}})
+    jobs = create(queues={"off": {"dedup_window": "0s"}, "timed": {"ordering": "timestamp"}})
     album = Album(jobs)
     refused = {
         "with unique": jobs.remote("a", unique="{0}"),
         "with dedup_id": jobs.remote("b", dedup_id="{0}"),
         "windowless' has no dedup_window": jobs.remote("c", queue="windowless"),
         "off' has no dedup_window": album.resize.using(queue="off"),
+        "ordered by timestamp": album.resize.using(queue="timed", delay=1),
         "a task of its own": create().remote("d"),
     }
     with jobs.flow() as flow:

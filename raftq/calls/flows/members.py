@@ -2,15 +2,17 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from raftq.calls.flows.plan import Plan, PlannedCall
 from raftq.calls.ids import JobId
+from raftq.calls.seen import Place
 from raftq.client.administration.message_status import UNKNOWN
 from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus
-from raftq.errors import QueueNotFound
+from raftq.errors import AccessDenied, QueueNotFound
 
 
 class Member(NamedTuple):
@@ -20,6 +22,10 @@ class Member(NamedTuple):
     planned: PlannedCall
     queue: str
     receipt: Receipt
+
+    @property
+    def place(self) -> Place:
+        return Place(self.queue, self.receipt.partition, self.receipt.offset)
 
     @property
     def id(self) -> JobId:
@@ -42,6 +48,17 @@ def by_queue(members: Iterable[Member]) -> dict[str, list[Member]]:
     for member in members:
         groups[member.queue].append(member)
     return groups
+
+
+async def acked_among(client: BaseClient[Any], members: Iterable[Member]) -> set[Place]:
+    """Return the places of the acknowledged ones among the members of any flows. Raises: RaftqError."""
+    acked: set[Place] = set()
+    for queue, own in by_queue(members).items():
+        with suppress(AccessDenied, QueueNotFound):
+            found = await client.message_status(queue, [member.receipt for member in own])
+            pairs = zip(own, found, strict=True)
+            acked.update(member.place for member, status in pairs if status.state == "acked")
+    return acked
 
 
 async def statuses_of(

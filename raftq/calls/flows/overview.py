@@ -143,6 +143,8 @@ async def read_overview(journal: Journal, plan: Plan, *, has_succeeded: bool) ->
     unasked = [queue for queue in queues if not user.may("send", queue)]
     members = [member for member in members if member.queue not in unasked]
     statuses = await statuses_of(journal.client, members)
+    if state.death is not None:
+        statuses |= dict.fromkeys(state.death.acknowledged, MessageStatus("dead"))
     failing = [each for each in members if _has_failed(statuses[each.number], state)]
     recorded = {each.id: each for each in state.death.failed} if state.death else {}
     failed = [

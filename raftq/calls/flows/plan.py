@@ -54,6 +54,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Their calls are never sent in the clear, even to a queue that has since taken the name."""
     headers: dict[str, str] | None = None
     """The sender's trace, for every member."""
+    journal_id: int | None = None
+    """The id of the journal's log, if the sender may see it. Another log may lack the flow's records."""
 
     def __post_init__(self) -> None:
         if sum(self.step_sizes) != len(self.calls) or len(self.calls) > CALLS_MAX:

@@ -40,7 +40,7 @@ async def prepare_retry(client: AsyncClient, flow: SeenJob, retry_jobs: RetryJob
     dead: list[Member] = []
     forwarded: list[Member] = []
     gone: list[Member] = []
-    failed_ids = {each.id for each in death.failed}
+    acknowledged = set(death.acknowledged)
     for member in members:
         status = statuses[member.number]
         if status.reason == FORWARDED or status.state == "unknown":
@@ -49,10 +49,8 @@ async def prepare_retry(client: AsyncClient, flow: SeenJob, retry_jobs: RetryJob
             dead.append(member)
         elif status.state != "acked" and status.state not in UNFINISHED:
             gone.append(member)
-        elif status.state == "acked" and str(member.id) in failed_ids:
-            gone.append(
-                member
-            )  # Middleware may have acknowledged a failure. The worker looks first.
+        elif member.number in acknowledged:
+            gone.append(member)  # The worker first looks whether it has succeeded since.
     for queue, own in by_queue(dead).items():
         await client.redrive(queue, offsets=[member.receipt for member in own])
     moved: dict[int, Receipt] = {}

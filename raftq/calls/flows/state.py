@@ -94,12 +94,18 @@ class Blocked(_Record, frozen=True, kw_only=True):
     problem: str
 
 
+class Unrecorded(_Record, frozen=True, kw_only=True):
+    """The step waits only for the outcomes of members that were acknowledged before those were stored."""
+
+
 class Died(_Record, frozen=True, kw_only=True):
     """The flow cannot go on."""
 
     cause: str
     failed: list[FailedMember] = []
     """The first few."""
+    acknowledged: list[int] = []
+    """All failed members that their queues take for successes."""
 
 
 class Reported(_Record, frozen=True, kw_only=True):
@@ -119,7 +125,7 @@ class Aborted(_Record, frozen=True, kw_only=True):
     """No further step may begin."""
 
 
-Record = Intent | Sent | Succeeded | Blocked | Died | Reported | Retried | Aborted
+Record = Intent | Sent | Succeeded | Blocked | Unrecorded | Died | Reported | Retried | Aborted
 
 
 class OpenIntent(NamedTuple):
@@ -137,6 +143,9 @@ class FlowState:
     placed: dict[int, Receipt] = field(default_factory=dict)
     """The members that are sent, and have not succeeded."""
     succeeded: set[int] = field(default_factory=set)
+    sent_at: float = 0.0
+    """No member in `placed` has ended before this."""
+    unrecorded_since: float | None = None
     resends: Counter[int] = field(default_factory=Counter)
     intent: OpenIntent | None = None
     problem: str = ""
@@ -154,6 +163,8 @@ class FlowState:
                 first = self.intent or OpenIntent(record.window, at, at)
                 self.intent = first._replace(last_at=at)
             case Sent():
+                if not self.placed and self.intent is not None:
+                    self.sent_at = self.intent.first_at
                 self.placed |= record.jobs.receipts()
                 self.problem = record.problem
                 if record.is_complete:
@@ -162,13 +173,17 @@ class FlowState:
                     self.blocked_since = None
             case Succeeded():
                 self.succeeded.update(record.members)
+                self.unrecorded_since = None
                 for member in record.members:
                     self.placed.pop(member, None)
             case Blocked():
                 self.problem = record.problem
                 self.blocked_since = self.blocked_since or at
+            case Unrecorded():
+                self.unrecorded_since = at
             case Died():
                 self.death = record
+                self.blocked_since = None  # Another worker may be able to send the `on_failure`.
                 self.is_reported = False
             case Reported():
                 self.is_reported = True
@@ -187,6 +202,13 @@ class FlowState:
         self.intent = None  # Whoever retries accepts that a call in doubt may run twice.
         self.problem = ""
         self.blocked_since = None
+        self.unrecorded_since = None
+        self.is_aborted = False  # An abort that came just before the death has had no effect.
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether the journal knows of no send, and of no retry."""
+        return not (self.intent or self.placed or self.succeeded or self.retries)
 
     def unsent(self, members: Iterable[int]) -> list[int]:
         """Return those of these members that are not known to be stored."""

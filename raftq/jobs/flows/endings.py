@@ -18,6 +18,10 @@ _FORGOTTEN_TEXT: Final = (
     "raftq has neither the job nor its result: its queue was deleted, or it has ended longer ago "
     "than results_ttl"
 )
+_NO_OUTCOME: Final = "no_outcome"
+_NO_OUTCOME_TEXT: Final = (
+    "it was acknowledged, but no worker has stored its outcome within unknown_task_timeout"
+)
 _ERROR_LENGTH_MAX: Final = 500
 _NAMED_MAX: Final = 3
 
@@ -46,6 +50,11 @@ def ending_of(
     elif status.state == "unknown":
         reason, error = FORGOTTEN, _FORGOTTEN_TEXT
     return FailedMember(id=job_id, task=call.task, reason=reason, error=error[:_ERROR_LENGTH_MAX])
+
+
+def without_outcome(job_id: str, call: Call) -> FailedMember:
+    """Return the failure of a job that was acknowledged early, and may never have finished."""
+    return FailedMember(id=job_id, task=call.task, reason=_NO_OUTCOME, error=_NO_OUTCOME_TEXT)
 
 
 def any_success(call: Call, records: Sequence[bytes]) -> Outcome | None:

@@ -10,15 +10,17 @@ import asyncio
 import time
 from contextlib import suppress
 from functools import lru_cache, partial
+from itertools import chain
 from typing import Any, Final
 
 from raftq.calls.flows.journal import Journal
-from raftq.calls.flows.members import by_queue
+from raftq.calls.flows.members import acked_among, by_queue
 from raftq.calls.flows.plan import NewerPlan, decode_plan
 from raftq.calls.format import MalformedTask, decode
 from raftq.calls.ids import JobId
 from raftq.calls.job_logs import lend_key
 from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG
+from raftq.client import tracing
 from raftq.client.borrowed_keys import check_key
 from raftq.client.client import BaseClient
 from raftq.client.compat.older_nodes import lacks_operation
@@ -41,7 +43,7 @@ from raftq.jobs.flows.sending import Targets
 from raftq.jobs.flows.turn import Services, Turn, left_to_others
 from raftq.jobs.outcomes import UNFINISHED
 from raftq.queue_options import DEFAULTS
-from raftq.task_groups import cancel_all
+from raftq.task_groups import at_most, cancel_all
 from raftq.worker.logs import describe, escape, log
 
 NEEDED_GRANTS: Final = (FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG)
@@ -56,8 +58,7 @@ _CHECK_SECONDS: Final = 10.0
 """How long the grants and the queues count as checked."""
 _RECEIVE_SECONDS: Final = 5.0
 _VISIBILITY_US: Final[int] = DEFAULTS["visibility_timeout_us"]
-_MEMBERS_LOOK_SECONDS_MAX: Final = 3_600.0
-_LOOKS_PER_RETENTION: Final = 4
+_SAVED_AT_ONCE: Final = 64
 _WARN_EVERY_SECONDS: Final = 600
 
 
@@ -67,6 +68,7 @@ class FlowHolder:
     def __init__(self, client: BaseClient[Any], settings: Settings, tasks: Registry) -> None:
         self._client = client
         self._settings = settings
+        self._tasks = tasks
         self._application = application_with(settings)
         self._name = settings.queue(FLOWS_QUEUE)
         self._queues = TaskQueues(client, settings, partial(tasks.new_queue, settings))
@@ -77,14 +79,36 @@ class FlowHolder:
         self._cleanup = JournalCleanup(client, settings)
         self._loop = asyncio.get_running_loop()
         self._background: list[asyncio.Task[None]] = []
+        self._turns: dict[Lease, Turn] = {}
         self._is_refused = False
 
     def start(self) -> None:
         self._background.append(self._loop.create_task(self._run()))
 
     async def close(self, seconds: float) -> None:
+        """Requeue every flow. Call it once the worker's jobs are settled, so that their successes count."""
         await cancel_all(self._background)
-        await self._leases.close(seconds)
+        turns = list(self._turns.values())
+        end = self._loop.time() + seconds
+        plans = await self._leases.stop(seconds / 2)
+        with suppress(RaftqError, TimeoutError):
+            async with asyncio.timeout_at(end - seconds / 4):
+                await self._save_successes(turns)
+        with suppress(RaftqError, TimeoutError):  # The visibility timeout requeues them.
+            async with asyncio.timeout_at(end):
+                if plans:
+                    await self._client.nack(plans, count=False)
+
+    async def _save_successes(self, turns: list[Turn]) -> None:
+        """Ask for all members together, because most of thousands of flows have nothing to save."""
+        members = {turn: turn.members() for turn in turns}
+        acked = await acked_among(self._client, chain.from_iterable(members.values()))
+        unsaved = (
+            turn
+            for turn, own in members.items()
+            if not acked.isdisjoint(each.place for each in own)
+        )
+        await at_most(_SAVED_AT_ONCE, map(_save, unsaved))
 
     async def _run(self) -> None:
         await self._wait_for_queue()
@@ -125,12 +149,20 @@ class FlowHolder:
         while self._loop.time() < until:
             room = await self._leases.room()
             asked_at = self._loop.time()
-            messages = await self._client.receive(
-                self._name,
-                max_messages=room,
-                wait=_RECEIVE_SECONDS,
-                visibility_timeout=self._leases.seconds,
-            )
+            try:
+                messages = await tracing.nested(  # An idle worker would start a trace each time.
+                    self._client.receive,
+                    queue=self._name,
+                    max_messages=room,
+                    wait=_RECEIVE_SECONDS,
+                    visibility_timeout=self._leases.seconds,
+                )
+            except AccessDenied as error:
+                # A plan with a key that this worker lacks must not hold up the others for long.
+                self._is_refused = True
+                _warn(f"this worker leaves flows to others: {describe(error)}")
+                await asyncio.sleep(_LOOK_SECONDS)
+                return
             for message in messages:
                 lease = self._leases.add(message, asked_at=asked_at)
                 lease.task = self._loop.create_task(self._take_turn(services, journal, lease))
@@ -161,13 +193,15 @@ class FlowHolder:
             targets=self._targets,
             results=self._results,
             waits=self._waits,
-            look_seconds=min(retention / _LOOKS_PER_RETENTION, _MEMBERS_LOOK_SECONDS_MAX),
+            tasks=self._tasks,
+            results_seconds=retention,
             unknown_task_timeout=settings.unknown_task_timeout,
         )
         return services, journal
 
     def _end_turn(self, lease: Lease, _task: asyncio.Task[None]) -> None:
         self._leases.remove(lease)
+        self._turns.pop(lease, None)
 
     async def _take_turn(self, services: Services, journal: QueueSummary, lease: Lease) -> None:
         message = lease.message
@@ -186,7 +220,8 @@ class FlowHolder:
         try:
             flow = JobId.of(decode(message.body), message)
             journal = Journal(self._client, self._application, log_of_flows, flow)
-            await Turn(services, journal, decode_plan(message.body), lease).run()
+            self._turns[lease] = Turn(services, journal, decode_plan(message.body), lease)
+            await self._turns[lease].run()
         except StaleReceipt:
             return  # Another worker has it now, or it was purged.
         except (MalformedTask, Requeue):
@@ -205,19 +240,24 @@ class FlowHolder:
 
     async def has_work(self) -> bool:
         """Return whether a flow can go on now, so that a burst must too. Raises: RaftqError."""
-        if self._is_refused or not await may_exist(self._client, self._name):
-            return False
         for queue, members in by_queue(self._leases.awaited()).items():
             with suppress(AccessDenied, QueueNotFound):
                 receipts = [member.receipt for member in members]
                 statuses = await self._client.message_status(queue, receipts)
                 if any(status.state not in UNFINISHED for status in statuses):
                     return True
+        if self._is_refused or not await may_exist(self._client, self._name):
+            return self._leases.busy > 0
         with suppress(AccessDenied, QueueNotFound):
             flows = await self._client.describe_queue(self._name)
             if flows.ready and not flows.config.get("paused"):
                 return True
         return self._leases.busy > 0
+
+
+async def _save(turn: Turn) -> None:
+    with suppress(RaftqError, MalformedTask):  # The next turn does it, or finds the fault.
+        await turn.save_successes()
 
 
 def _warn(text: str) -> None:

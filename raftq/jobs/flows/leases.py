@@ -21,6 +21,8 @@ Result = TypeVar("Result")
 
 _BUSY_MAX: Final = 128
 """More flows at work would only hold up the worker's jobs, which share its client."""
+_ROOM_SECONDS: Final = 1.0
+"""Flows that are busy for longer wait for something, such as a full queue, and must not keep others out."""
 
 _HELD_MAX: Final = 50_000
 _HELD_BYTES_MAX: Final = 128 * MIB
@@ -96,10 +98,12 @@ class Leases:
 
     async def room(self) -> int:
         """Wait until the worker can take more flows, and return how many."""
-        while self.busy > _BUSY_MAX // 2:
-            self._has_room.clear()
-            await self._has_room.wait()
-        return _BUSY_MAX - self.busy
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_ROOM_SECONDS):
+                while self.busy > _BUSY_MAX // 2:
+                    self._has_room.clear()
+                    await self._has_room.wait()
+        return max(_BUSY_MAX - self.busy, _BUSY_MAX // 2)
 
     def add(self, message: BaseMessage, *, asked_at: float) -> Lease:
         lease = Lease(self, message, asked_at)
@@ -160,14 +164,11 @@ class Leases:
             elif lease.task is not None:
                 lease.task.cancel()
 
-    async def close(self, seconds: float) -> None:
-        """Requeue every flow, once the sends under way are in the journal."""
+    async def stop(self, seconds: float) -> list[BaseMessage]:
+        """End every turn, and return the plans once the sends under way are in the journal."""
         leases = list(self._held)
         await cancel_all(lease.task for lease in leases if lease.task is not None)
         if self._unfinished:
-            await asyncio.wait(list(self._unfinished), timeout=seconds / 2)
+            await asyncio.wait(list(self._unfinished), timeout=seconds)
         await cancel_all(list(self._unfinished))
-        with suppress(RaftqError, TimeoutError):  # The visibility timeout requeues them.
-            async with asyncio.timeout(seconds / 2):
-                if leases:
-                    await self._client.nack([lease.message for lease in leases], count=False)
+        return [lease.message for lease in leases]

@@ -36,8 +36,16 @@ def check_queue(outgoing: Outgoing, queue: str, options: Mapping[str, Any]) -> N
     wanted = parse_duration(options.get("dedup_window") or 0, "dedup_window")
     if not options.get("dedup_window_us") and not wanted:
         raise InvalidArgument(lacks_window(queue))
+    if outgoing.call.run_after is not None and not takes_delays(options):
+        raise InvalidArgument(
+            f"the queue {queue!r} is ordered by timestamp, so it accepts neither delay nor deliver_at"
+        )
     call = replace(_keeping_result(outgoing.call), flow=_LONGEST_FLOW)
     check_call_size(outgoing._replace(call=call, body=encode(call)), options)
+
+
+def takes_delays(options: Mapping[str, Any]) -> bool:
+    return options.get("ordering") != "timestamp"
 
 
 def lacks_window(queue: str) -> str:

@@ -63,6 +63,7 @@ class FlowSender:
         self._is_prepared_for: set[tuple[str, ...]] = set()
         """The sets of encrypted queues for which the journal and the log of results were checked."""
         self._grants: dict[str, Grant] = {}
+        self._journal_id: int | None = None
 
     async def current_options(self, queue_name: str) -> Mapping[str, Any] | None:
         """Return what `TaskQueues.current_options` does, or None if this user may not ask."""
@@ -103,8 +104,8 @@ class FlowSender:
             lend_key(self._client, self._application, flows.name)
         elif encrypted:
             raise unencrypted(flows.name, self._application.prefix + encrypted[0])
-        body = encode_plan(call, replace(plan, encrypted_queues=encrypted))
-        return await self._client.send(flows.name, body, acks="quorum")
+        plan = replace(plan, encrypted_queues=encrypted, journal_id=self._journal_id)
+        return await self._client.send(flows.name, encode_plan(call, plan), acks="quorum")
 
     async def _check_members(self, plan: Plan) -> tuple[str, ...]:
         """Create the members' queues, and return the names of the encrypted ones."""
@@ -132,6 +133,7 @@ class FlowSender:
             application = application._replace(is_encrypted=True)
         with suppress(AccessDenied):  # A sender needs no right to the journal.
             journal = await provide_journal(self._client, application)
+            self._journal_id = journal.id
             if encrypted and not journal.config.get("encrypted"):
                 raise unencrypted(journal.name, application.prefix + encrypted[0])
         options = self._queues.settings.new_flows_queue(is_encrypted=application.is_encrypted)

@@ -5,6 +5,8 @@ Rules:
    could otherwise use the worker's grants on any queue.
 2. A worker confirms its delivery before each send. One that was paused for longer than the dedup
    window would otherwise repeat what its successor has sent.
+3. Nothing is sent to a queue that is full and stands still. Such a send would wait for the client's
+   timeout, hold up a stopping worker, and leave its step in doubt.
 """
 
 import asyncio
@@ -14,22 +16,30 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftq.calls.flows.journal import Journal
+from raftq.calls.flows.journal import Journal, now
 from raftq.calls.flows.plan import FLOW_TASK, Plan
 from raftq.calls.flows.state import Intent, Placements, Sent, seconds_to_resend
 from raftq.calls.format import InFlow
+from raftq.client import tracing
 from raftq.client.borrowed_keys import check_key
 from raftq.client.client import BaseClient
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
-from raftq.errors import AccessDenied, InvalidArgument, MessageTooLarge, RaftqError
+from raftq.errors import (
+    AccessDenied,
+    InvalidArgument,
+    MessageTooLarge,
+    QueueFull,
+    QueueNotFound,
+    RaftqError,
+)
 from raftq.jobs.core.log_access import Grant
 from raftq.jobs.core.queues import Outgoing, TaskQueues
 from raftq.jobs.definitions import Registry
 from raftq.jobs.failure import Failure, with_failure
 from raftq.jobs.flows.leases import Lease
-from raftq.jobs.flows.planning import lacks_window, outgoing_of
+from raftq.jobs.flows.planning import lacks_window, outgoing_of, takes_delays
 from raftq.jobs.on_failure import room_for_call
 from raftq.task_groups import together
 from raftq.worker.logs import describe
@@ -43,6 +53,10 @@ _ABORTED_DELAY_SECONDS: Final = 3_600.0
 _IN_DOUBT: Final = (
     "its calls may have been sent before a crash, and their queue would no longer drop duplicates. "
     "A retry sends those without a stored success again"
+)
+_JOURNAL_LOST: Final = (
+    "the journal was deleted, so the flow's calls may have been sent, and their queues would no "
+    "longer drop duplicates. A retry sends those without a stored success again"
 )
 
 
@@ -66,6 +80,8 @@ class Targets:
         self._client = client
         self._tasks = tasks
         self._grants: dict[str, Grant] = {}
+        self._stored: dict[str, int] = {}
+        """How many messages each queue with a limit had ever stored at the last look."""
 
     async def check(self, names: Iterable[str], plan: Plan) -> dict[str, QueueSummary]:
         """Return these queues as they are now, if the worker can send to them. Raises: CannotSend, Unsent."""
@@ -97,7 +113,21 @@ class Targets:
         if name in plan.encrypted_queues and not queue.config.get("encrypted"):
             raise CannotSend(f"the queue {queue.name!r} is no longer encrypted")
         check_key(self._client, queue)
+        if queue.config.get("max_messages") and queue.config.get("overflow", "reject") == "reject":
+            await self._check_room(queue.name)
         return queue
+
+    async def _check_room(self, name: str) -> None:
+        """Apply rule 3. If others get their messages in, a send must compete. Raises: RaftqError."""
+        try:
+            queue = await self._client.describe_queue(name)
+        except QueueNotFound:
+            return  # The send creates it again.
+        stored = sum(partition.next_offset for partition in queue.partitions)
+        stands_still = self._stored.get(name, stored) == stored
+        self._stored[name] = stored
+        if stands_still and 0 < queue.config.get("max_messages", 0) <= queue.depth:
+            raise QueueFull(f"the queue {name!r} is full")
 
 
 def send_error(error: RaftqError) -> CannotSend | Unsent:
@@ -115,6 +145,7 @@ class FlowCalls:
         self._journal = journal
         self._plan = plan
         self._lease = lease
+        self._headers = tracing.continuing(lease.message.headers) | (plan.headers or {}) or None
 
     async def send_step(self, step: int, members: Sequence[int]) -> None:
         """Send these members, and record their receipts."""
@@ -127,6 +158,8 @@ class FlowCalls:
     ) -> None:
         window = min(queue.config["dedup_window_us"] for queue in queues.values()) / SECOND_US
         journal = self._journal
+        if self._may_have_lost_records() and self._age() > window / 2:
+            raise CannotSend(_JOURNAL_LOST)
         is_resend = journal.state.intent is not None
         await journal.append(Intent(window=window))
         seconds = None
@@ -141,7 +174,10 @@ class FlowCalls:
         await self._lease.confirm()
         receipts: dict[int, Receipt] = {}
         async with asyncio.timeout(seconds):
-            errors = await together(self._send_to(name, step, members, receipts) for name in queues)
+            errors = await together(
+                self._send_to(name, queue, step, members, receipts)
+                for name, queue in queues.items()
+            )
         problems = [error for found in errors for error in found]
         are_refused = not is_resend and all(each.outcome == "not_applied" for each in problems)
         await journal.append(
@@ -154,15 +190,29 @@ class FlowCalls:
         if problems:
             raise send_error(problems[0])
 
+    def _may_have_lost_records(self) -> bool:
+        """Return whether an earlier delivery may have written to a journal that is gone."""
+        is_replaced = self._plan.journal_id not in {None, self._journal.log.id}
+        is_redelivery = self._lease.message.delivery_count > 1
+        return is_replaced and is_redelivery and self._journal.state.is_blank
+
+    def _age(self) -> float:
+        return now(self._journal.client) - self._lease.message.timestamp
+
     async def _send_to(
-        self, queue_name: str, step: int, members: Sequence[int], receipts: dict[int, Receipt]
+        self,
+        queue_name: str,
+        queue: QueueSummary,
+        step: int,
+        members: Sequence[int],
+        receipts: dict[int, Receipt],
     ) -> list[RaftqError]:
         """Send one queue's members until an error, which later ones of its key must not overtake."""
         own = [member for member in members if self._plan.calls[member].queue == queue_name]
         errors = []
         for start in range(0, len(own), _CALLS_AT_ONCE):
             part = own[start : start + _CALLS_AT_ONCE]
-            calls = [self._outgoing(step, member) for member in part]
+            calls = [self._outgoing(queue, step, member) for member in part]
             results = await self._targets.queues.send_many(queue_name, calls)
             for member, result in zip(part, results, strict=True):
                 if isinstance(result, RaftqError):
@@ -173,14 +223,14 @@ class FlowCalls:
                 break
         return errors
 
-    def _outgoing(self, step: int, member: int) -> Outgoing:
+    def _outgoing(self, queue: QueueSummary, step: int, member: int) -> Outgoing:
         state = self._journal.state
         planned = self._plan.calls[member]
-        if state.is_aborted:
+        if state.is_aborted and takes_delays(queue.config):
             planned = replace(planned, delay=_ABORTED_DELAY_SECONDS)
         call = replace(planned.call, flow=InFlow(id=str(self._journal.flow), step=step))
         dedup_id = f"{call.id}/{state.resends[member]}"
-        return outgoing_of(planned, call, dedup_id=dedup_id, headers=self._plan.headers)
+        return outgoing_of(planned, call, dedup_id=dedup_id, headers=self._headers)
 
     async def send_on_failure(self, cause: str) -> None:
         """Send the call for the present death. Like that of a task, it is rather sent twice than never."""
@@ -190,7 +240,7 @@ class FlowCalls:
         death = f"{planned.call.id}/{self._journal.state.retries}"
         call_id = hashlib.sha256(death.encode(errors="backslashreplace")).hexdigest()[:32]
         call = replace(planned.call, id=call_id)
-        outgoing = outgoing_of(planned, call, dedup_id=call_id, headers=self._plan.headers)
+        outgoing = outgoing_of(planned, call, dedup_id=call_id, headers=self._headers)
         failure = Failure(job_id=str(self._journal.flow), task=FLOW_TASK, error=cause)
         outgoing = with_failure(outgoing, failure, room_for_call(queues[planned.queue].config))
         await self._lease.confirm()

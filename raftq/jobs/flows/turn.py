@@ -5,11 +5,14 @@ Rules:
 2. A success is copied to the journal well before the log of results drops it.
 3. A death is recorded, then its `on_failure` is sent, and then the plan is rejected. A crash repeats the rest.
 4. What only this worker cannot send is left to others, for `unknown_task_timeout`. Then the flow is dead.
+5. A task or middleware can acknowledge a job that still runs, or has raised. So an ack without an outcome
+   is waited out likewise, unless the outcome may have expired, or another program runs the task.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -20,7 +23,15 @@ from raftq.calls.flows.abort import stop_members
 from raftq.calls.flows.journal import Journal, now, read_results
 from raftq.calls.flows.members import Member, members_of, statuses_of
 from raftq.calls.flows.plan import FLOW_TASK, Plan
-from raftq.calls.flows.state import Blocked, Died, FailedMember, Reported, Retried, Succeeded
+from raftq.calls.flows.state import (
+    Blocked,
+    Died,
+    FailedMember,
+    Reported,
+    Retried,
+    Succeeded,
+    Unrecorded,
+)
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.client.client import BaseClient
 from raftq.client.consuming.settle import sendable
@@ -29,12 +40,14 @@ from raftq.client.waiting import MessageWaits
 from raftq.endings import REJECTED
 from raftq.errors import AccessDenied, Conflict, MessageTooLarge, RaftqError
 from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.definitions import Registry
 from raftq.jobs.flows.endings import (
     NO_RECORD,
     any_success,
     describe_failures,
     ending_of,
     needs_records,
+    without_outcome,
 )
 from raftq.jobs.flows.leases import Lease, Requeue
 from raftq.jobs.flows.queues import unencrypted
@@ -51,6 +64,10 @@ _LEFT_SECONDS: Final = Backoff(first=0.1, limit=30.0)
 """How long a flow that is left to others stays in its queue, by the number of its deliveries."""
 _CANCEL_SECONDS: Final = 30.0
 """An aborted plan waits this long in its queue, so that no worker takes it before it is cancelled."""
+_OUTCOME_SECONDS: Final = Backoff(first=0.02, limit=5.0)
+"""How long rule 5 pauses, by the time that it has waited."""
+_LOOK_SECONDS_MAX: Final = 3_600.0
+_LOOKS_PER_RETENTION: Final = 4
 
 _READS_AT_ONCE: Final = 256
 _APPEND_BYTES: Final = 1 * MIB
@@ -64,17 +81,41 @@ class Services(NamedTuple):
     targets: Targets
     results: ResultLog
     waits: MessageWaits
-    look_seconds: float
-    """How often the members of a waiting flow are looked at, for rule 2."""
+    tasks: Registry
+    results_seconds: float
+    """How long the log of results retains a record."""
     unknown_task_timeout: float
+
+    @property
+    def look_seconds(self) -> float:
+        """How often the members of a waiting flow are looked at, for rule 2."""
+        return min(self.results_seconds / _LOOKS_PER_RETENTION, _LOOK_SECONDS_MAX)
+
+
+@dataclass(slots=True)
+class _Rest:
+    """The members of a step that have not succeeded."""
+
+    unfinished: list[Member] = field(default_factory=list)
+    unrecorded: list[Member] = field(default_factory=list)
+    """Those of rule 5."""
+    failed: list[FailedMember] = field(default_factory=list)
+    acknowledged: list[int] = field(default_factory=list)
+    """Those of the failed and the unrecorded ones that their queues take for successes."""
+
+
+class _LookAgain(Exception):
+    """A wait is over. The journal is read again, because an abort may not have reached the members."""
 
 
 class _Dead(Exception):
     """The flow cannot go on."""
 
-    def __init__(self, cause: str, failed: Sequence[FailedMember] = ()) -> None:
+    def __init__(self, cause: str, rest: _Rest | None = None) -> None:
         super().__init__(cause)
-        self.record = Died(cause=cause, failed=list(failed[:_FAILED_MAX]))
+        rest = rest or _Rest()
+        failed = rest.failed[:_FAILED_MAX]
+        self.record = Died(cause=cause, failed=failed, acknowledged=rest.acknowledged)
 
 
 def left_to_others(lease: Lease, problem: str) -> Requeue:
@@ -94,6 +135,8 @@ class Turn:
         self._calls = FlowCalls(services.targets, journal, plan, lease)
         self._records = StepRecords(services.client, services.results.name)
         self._last_result: Outcome | None = None
+        self._looked_at = 0.0
+        """When this turn last recorded all successes so far."""
 
     async def run(self) -> None:
         """Return once the plan is settled. Raises: Requeue, or a `RaftqError` that is not retriable."""
@@ -104,6 +147,8 @@ class Turn:
                 await self._journal.read()
                 await self._lease.confirm(is_in_doubt=has_rival)
                 return await self._advance()
+            except _LookAgain:
+                continue
             except Conflict:
                 has_rival = True
             except TimeoutError:
@@ -112,6 +157,15 @@ class Turn:
                 if not error.retriable:
                     raise
                 await self._pause(pauses)
+
+    async def save_successes(self) -> None:
+        """Apply rule 2 once `run` is cancelled. No worker may follow for days. Raises: RaftqError."""
+        self._records.end()
+        await self._journal.read()
+        if self._journal.state.death is None and (members := self.members()):
+            first = members[0].number
+            steps = enumerate(self._plan.steps)
+            await self._record_ended(next(step for step, own in steps if first in own))
 
     async def _pause(self, pauses: Iterator[float]) -> None:
         with self._lease.idle():
@@ -140,13 +194,16 @@ class Turn:
         state = self._journal.state
         if not state.is_reported or state.death is None or not state.death.failed:
             return False
-        members = self._members()
+        if state.death.acknowledged:  # A redrive does not reach them.
+            return False
+        members = self.members()
         statuses = await self._statuses(members)
         ended = [each for each in members if statuses[each.number].state not in UNFINISHED]
         endings = await self._endings(ended, statuses)
         return not any(isinstance(ending, FailedMember) for ending in endings)
 
-    def _members(self) -> list[Member]:
+    def members(self) -> list[Member]:
+        """Return the members that are sent, and have not succeeded."""
         return members_of(self._plan, self._journal.state.placed, self._journal.application.prefix)
 
     async def _statuses(self, members: Sequence[Member]) -> dict[int, MessageStatus]:
@@ -164,10 +221,10 @@ class Turn:
         """Send the step, or else wait for some of it. Raises: _Dead."""
         if self._journal.state.unsent(members):
             await self._send(step, members)
-            if not self._journal.state.unsent(members) and (sent := self._members()):
+            if not self._journal.state.unsent(members) and (sent := self.members()):
                 await self._wait_for_some(sent)
-        elif failed := await self._judge(step):
-            raise _Dead(describe_failures(step, failed), failed)
+        else:
+            await self._judge(step)
 
     async def _send(self, step: int, members: range) -> None:
         journal = self._journal
@@ -198,6 +255,8 @@ class Turn:
                 if not unsent.error.retriable:
                     await self._leave_to_others(str(unsent))
             await self._pause(pauses)
+            await self._journal.read()  # It may have an abort.
+            await self._lease.confirm()
 
     async def _leave_to_others(self, problem: str) -> None:
         journal = self._journal
@@ -218,13 +277,28 @@ class Turn:
             found = zip(part, map(any_success, calls, records), strict=True)
             await self._record(step, {member: each for member, each in found if each is not None})
 
-    async def _judge(self, step: int) -> list[FailedMember]:
-        """Record the successes so far. Return the failures if all members have ended, or else wait for some."""
-        members = self._members()
+    async def _judge(self, step: int) -> None:
+        """Record the successes so far, and wait for more. Raises: _Dead once only failures are left."""
+        rest = await self._record_ended(step)
+        if rest.unfinished:
+            return await self._wait_for_some(rest.unfinished)
+        if rest.unrecorded:
+            await self._wait_for_outcome(rest.unrecorded[0])
+            rest.failed += [
+                without_outcome(str(each.id), each.planned.call) for each in rest.unrecorded
+            ]
+        if rest.failed:
+            raise _Dead(describe_failures(step, rest.failed), rest)
+        return None
+
+    async def _record_ended(self, step: int) -> _Rest:
+        """Record the members that have succeeded, and return the others."""
+        asked_at = now(self._client)
+        members = self.members()
         statuses = await self._statuses(members)
-        unfinished = [each for each in members if statuses[each.number].state in UNFINISHED]
+        rest = _Rest([each for each in members if statuses[each.number].state in UNFINISHED])
         ended = [each for each in members if statuses[each.number].state not in UNFINISHED]
-        failed: list[FailedMember] = []
+        has_all_outcomes = self._has_all_outcomes()
         if ended:
             await self._records.catch_up()
         for start in range(0, len(ended), _READS_AT_ONCE):
@@ -232,14 +306,38 @@ class Turn:
             outcomes = {}
             for member, ending in zip(part, await self._endings(part, statuses), strict=True):
                 if isinstance(ending, FailedMember):
-                    failed.append(ending)
+                    rest.failed.append(ending)
+                elif has_all_outcomes and self._lacks_record(ending):
+                    rest.unrecorded.append(member)
                 else:
                     outcomes[member.number] = ending
+                    continue
+                if statuses[member.number].state == "acked":
+                    rest.acknowledged.append(member.number)
             await self._record(step, outcomes)
-        if not unfinished:
-            return failed
-        await self._wait_for_some(unfinished)
-        return []
+        self._looked_at = asked_at
+        return rest
+
+    def _has_all_outcomes(self) -> bool:
+        """Return whether the log of results still has the outcome of any member that has ended."""
+        state = self._journal.state
+        seconds = now(self._client) - max(state.sent_at, self._looked_at)
+        return seconds < self._services.results_seconds or state.unrecorded_since is not None
+
+    def _lacks_record(self, outcome: Outcome) -> bool:
+        return outcome.state == NO_RECORD and self._services.tasks.get(outcome.task) is not None
+
+    async def _wait_for_outcome(self, member: Member) -> None:
+        """Apply rule 5. Return once the time is over. Raises: _LookAgain."""
+        journal = self._journal
+        if journal.state.unrecorded_since is None:
+            await journal.append(Unrecorded())
+        assert journal.state.unrecorded_since is not None
+        waited = now(self._client) - journal.state.unrecorded_since
+        if waited < self._services.unknown_task_timeout:
+            with self._lease.idle(member):
+                await asyncio.sleep(_OUTCOME_SECONDS.after(waited / 4))
+            raise _LookAgain
 
     async def _endings(
         self, members: Sequence[Member], statuses: Mapping[int, MessageStatus]
@@ -282,6 +380,8 @@ class Turn:
         with self._lease.idle(member), suppress(TimeoutError):
             async with asyncio.timeout(self._services.look_seconds):
                 await self._services.waits.finished(member.queue, member.receipt)
+                return
+        raise _LookAgain
 
     # --- The three ends ----------------------------------------------------------------------
 
@@ -331,7 +431,7 @@ class Turn:
         if journal.state.intent is not None and (unsent := journal.state.unsent(members)):
             with suppress(CannotSend):  # Nobody can learn where those calls are.
                 await self._send_with_retries(partial(self._calls.send_step, step, unsent))
-        await self._require_grants(self._members())
+        await self._require_grants(self.members())
         try:
             await stop_members(journal, self._plan)
         except AccessDenied as error:
@@ -344,7 +444,7 @@ class Turn:
         log.info("the flow %s is aborted", escape(str(flow)))
 
     async def _unfinished(self) -> list[Member]:
-        members = self._members()
+        members = self.members()
         statuses = await self._statuses(members)
         return [each for each in members if statuses[each.number].state in UNFINISHED]
 

@@ -1,0 +1,210 @@
+"""Flows that meet early acks, long absences, a lost journal, foreign keys and full queues."""
+
+import asyncio
+import threading
+import time
+
+import jobs_album
+import jobs_world as world
+import pytest
+from jobs_album import Album, failure_of, retry, wait_for_members
+from jobs_world import working
+from support.waiting import until
+
+import raftq
+from raftq.calls.flows.journal import Journal
+from raftq.calls.flows.state import Aborted, Blocked, Died, FlowState, Retried, Unrecorded
+from raftq.calls.ids import JobId
+from raftq.jobs import Progress, current
+
+cluster, client, prefix = world.cluster, world.client, world.prefix
+create, jobs = world.create, world.jobs
+quick_discovery = jobs_album.quick_discovery
+
+pytestmark = pytest.mark.cluster
+
+
+def with_journal(cluster, job, *records):
+    """Append these records to a flow's journal, and return its state."""
+
+    async def run():
+        async with raftq.AsyncClient(cluster.url) as client:
+            journal = await Journal.open(client, JobId.parse(job.id))
+            for record in records:
+                await journal.append(record)
+            return journal.state
+
+    return asyncio.run(run())
+
+
+def acking_early(album, may_end):
+    @album.jobs.task(name="early")
+    def early(photo: int) -> int:
+        current().message.ack()
+        assert may_end.wait(60)
+        return album.resize(photo)
+
+    return early
+
+
+@pytest.mark.parametrize("raises", [False, True])
+def test_a_member_that_acks_early_is_waited_for(jobs, cluster, raises):
+    album, may_end = Album(jobs), threading.Event()
+    album.broken = {0} if raises else set()
+    job = album.start(1, acking_early(album, may_end))
+    with working(jobs, concurrency=2):
+        try:
+            until(lambda: with_journal(cluster, job).unrecorded_since)
+        finally:
+            may_end.set()
+        if raises:
+            assert "photo 0 is broken" in failure_of(job).error
+        else:
+            assert job.result(60) == [0]
+    assert album.runs == ([0] if raises else [0, "publish"])
+
+
+def test_an_ack_without_an_outcome_makes_the_flow_dead_in_the_end(create, cluster, client, prefix):
+    jobs = create(unknown_task_timeout=0.2)
+    album = Album(jobs, queue="photos")
+    job = album.start(1)
+    with working(jobs, "default"):
+        wait_for_members(client, prefix + "photos", 1)
+        client.ack(client.receive(prefix + "photos", wait=20))
+        assert "): no outcome" in failure_of(job).error
+    retry(cluster, job)
+    with working(jobs):
+        assert job.result(60) == [0]
+
+
+def test_an_ack_is_the_success_of_a_task_that_another_program_runs(jobs, client, prefix):
+    album = Album(jobs)
+    with jobs.flow() as flow:
+        flow.add(jobs.remote("foreign", queue="photos"))
+        flow.then(album.resize, 1)
+    with working(jobs, "default"):
+        client.ack(client.receive(prefix + "photos", wait=20))
+        assert flow.job.result(60) == 10
+
+
+def test_one_retry_repeats_any_number_of_acknowledged_failures(jobs, cluster):
+    album, may_end = Album(jobs), threading.Event()
+    may_end.set()
+    album.broken = set(range(25))
+    job = album.start(26, acking_early(album, may_end))
+    with working(jobs):
+        assert "and 22 more" in failure_of(job).error
+        assert job.progress() == Progress(1, 27)
+        album.broken = set()
+        retry(cluster, job)
+        assert job.result(60) == [photo * 10 for photo in range(26)]
+    assert album.runs.count(25) == 1
+
+
+def test_a_stopping_worker_saves_the_successes_of_an_unfinished_step(jobs, cluster):
+    album = Album(jobs)
+    started, may_end = threading.Event(), threading.Event()
+
+    @jobs.task(name="last")
+    def last():
+        started.set()
+        assert may_end.wait(60)
+
+    with jobs.flow() as flow:
+        flow.add(album.resize, 0)
+        flow.add(album.resize.using(delay="7d"), 1)
+        flow.add(last)
+    with working(jobs) as worker:
+        assert started.wait(60)
+        worker.stop()
+        may_end.set()
+    assert with_journal(cluster, flow.job).succeeded == {0, 2}
+
+
+def test_a_worker_finishes_an_abort_whose_caller_has_died(create, cluster, client, prefix):
+    jobs = create(results_ttl=0.4)
+    album = Album(jobs)
+    job = album.start(1, album.resize.using(delay="7d"))
+    with working(jobs):
+        until(lambda: with_journal(cluster, job).placed)
+        with_journal(cluster, job, Aborted())
+        assert failure_of(job).reason == "cancelled"
+    assert client.describe_queue(prefix + "default").depth == 0
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_deleted_journal_repeats_no_call(create, client, prefix, is_old):
+    jobs = create(queues={"later": {}, "default": {"dedup_window": 0.2 if is_old else 3_600}})
+    album = Album(jobs)
+    with jobs.flow() as flow:
+        flow.add(album.resize, 1)
+        flow.then(album.resize.using(queue="later"), 2)
+    jobs.worker("default", burst=True).run()
+    client.delete_queue(prefix + "raftq-journal", force=True)
+    time.sleep(0.2 if is_old else 0)
+    with working(jobs, "default", "later"):
+        if is_old:
+            assert "the journal was deleted" in failure_of(flow.job).error
+        else:
+            assert flow.job.result(60) == 20
+    assert album.runs.count(1) == 1
+
+
+def test_a_plan_with_a_foreign_key_holds_up_no_other(create, monkeypatch, caplog):
+    monkeypatch.setattr("raftq.jobs.flows.holder._REFUSED_SECONDS", 3_600)
+    foreign, own = (
+        Album(create(encryption_keys={"*": bytes([byte]) * 32}, queue_options={"encrypted": True}))
+        for byte in (1, 2)
+    )
+    foreign.start(1)
+    with working(own.jobs):
+        until(lambda: "which this client does not have" in caplog.text)
+        assert own.start(1).result(60) == [0]
+
+
+def test_sends_that_wait_for_room_keep_no_other_flow_out(create, client, prefix, monkeypatch):
+    monkeypatch.setattr("raftq.jobs.flows.leases._BUSY_MAX", 2)
+    monkeypatch.setattr("raftq.jobs.flows.leases._ROOM_SECONDS", 0.05)
+    jobs = create(queues={"full": {"max_bytes": 1_000}}, timeout=120)
+    album = Album(jobs)
+    blocked = jobs.remote("blocked", queue="full")
+    blocked.enqueue("x" * 700)
+    for _ in range(3):
+        with jobs.flow() as flow:
+            flow.add(blocked, "x" * 400)
+    with working(jobs, "default"):
+        try:
+            assert album.start(1).result(60) == [0]
+            assert client.describe_queue(prefix + "full").depth == 1
+        finally:
+            client.update_queue(prefix + "full", max_bytes=1_000_000)
+
+
+def test_a_flow_waits_idly_for_a_full_queue(create, cluster):
+    jobs = create(queues={"full": {"max_messages": 1}})
+    album = Album(jobs)
+    blocked = album.resize.using(queue="full")
+    blocked.enqueue(7)
+    waiting, aborted = album.start(1, blocked), album.start(1, blocked)
+    jobs.worker("default", burst=True).run()
+    assert with_journal(cluster, waiting) == FlowState()
+    with working(jobs, "default"):
+        until(lambda: aborted.status().state == "in_flight")
+        assert aborted.abort(timeout=60)
+    with working(jobs, "default", "full"):
+        assert waiting.result(60) == [0]
+    assert album.runs == [7, 0, "publish"]
+
+
+def test_a_death_gives_other_workers_time_to_send_its_on_failure():
+    state = FlowState()
+    state.apply(Blocked(problem="no grant"), 1.0)
+    state.apply(Died(cause="no grant"), 3_601.0)
+    assert state.blocked_since is None
+
+
+def test_a_retry_is_not_undone_by_what_came_before_the_death():
+    state = FlowState()
+    for record in Unrecorded(), Died(cause="broken"), Aborted(), Retried():
+        state.apply(record, 1.0)
+    assert state == FlowState(retries=1)
