@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from raftq.client.results import QueueDescription
-from raftq.errors import RaftqError
+from raftq.errors import InvalidArgument, RaftqError
 from raftq.federation.queues import FederatedDescription
 
 _CHECK_SECONDS: Final = 0.1
@@ -19,6 +19,9 @@ _EMPTY_CHECKS: Final = 2
 
 _BLOCKED_CHECKS: Final = 20
 """Ready messages that no worker has taken for this long are behind a delayed one with their key."""
+
+_MISSING_CHECKS: Final = 300
+"""A consumer's first receive creates its subscription. One that is missing for this long is an error."""
 
 
 class Burst:
@@ -36,6 +39,7 @@ class Burst:
         self._has_other_work = has_other_work
         self._queues = queues
         self._describe = describe
+        self._missing_checks = 0
 
     async def wait(self, is_busy: Callable[[], bool]) -> None:
         """Return once nothing is ready or running. It waits through an outage. Raises: RaftqError."""
@@ -61,6 +65,11 @@ class Burst:
             if self._has_other_work is not None and await self._has_other_work():
                 return None
             return [await self._describe(name) for name in self._queues]
+        except InvalidArgument:
+            self._missing_checks += 1
+            if self._missing_checks > _MISSING_CHECKS:
+                raise
+            return None
         except RaftqError as error:
             if not error.retriable:
                 raise

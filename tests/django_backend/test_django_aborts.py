@@ -7,7 +7,7 @@ import pytest
 from django_in_process import calls, working
 
 import raftq
-from raftq.calls.aborts import abort_job
+from raftq.calls.aborting import abort_job
 from raftq.calls.finding import JobFinder
 from raftq.contrib.django import declared
 from raftq.contrib.django.api import base

@@ -1,6 +1,7 @@
 """When a worker with `burst` has run out of work, on a simulated node."""
 
 import asyncio
+from functools import partial
 
 from support.server_world import World
 
@@ -17,6 +18,20 @@ def test_a_burst_waits_for_the_job_of_another_worker():
         await asyncio.sleep(5)
         assert not waiting.done()
         await client.ack(running_elsewhere)
+        await asyncio.wait_for(waiting, 1)
+
+    with World("n1", groups=1) as world:
+        world.carry_out(scenario)
+
+
+def test_a_burst_waits_until_its_first_receive_has_created_the_subscription():
+    async def scenario(client):
+        await client.create_queue("jobs")
+        burst = Burst(["jobs"], partial(client.describe_queue, subscription="new"))
+        waiting = asyncio.create_task(burst.wait(is_busy=lambda: False))
+        await asyncio.sleep(5)
+        assert not waiting.done()
+        await client.receive("jobs", subscription="new")
         await asyncio.wait_for(waiting, 1)
 
     with World("n1", groups=1) as world:
