@@ -67,8 +67,12 @@ class JobBackend(Protocol):
         """Refuse a declared key that the call's queue is known to ignore. Raises: InvalidArgument."""
         ...
 
-    def options_of(self, queue_name: str) -> Mapping[str, Any]:
-        """Return a queue's options, or those that it would be created with."""
+    def options_of(self, queue_name: str) -> Mapping[str, Any] | None:
+        """Return a queue's options, or None if only the settings can tell."""
+        ...
+
+    async def read_options(self, queue_names: Sequence[str]) -> list[Mapping[str, Any] | None]:
+        """Return `options_of` each queue, without blocking."""
         ...
 
     # A flow is a workflow of jobs in steps, and its plan lists their calls.

@@ -400,6 +400,9 @@ class RecordingBackend:
     def options_of(self, queue_name: str) -> Mapping[str, Any]:
         return self._tasks.new_queue(self._settings, queue_name)
 
+    async def read_options(self, queue_names: Sequence[str]) -> list[Mapping[str, Any] | None]:
+        return [None] * len(queue_names)
+
     async def send_flow(self, plan: FlowPlan) -> RecordedFlow:
         queue = self._settings.queue(FLOWS_QUEUE)
         flow_id = str(JobId(queue, 0, len(self._flows), secrets.token_hex(16)))

@@ -208,3 +208,18 @@ def test_a_retry_is_not_undone_by_what_came_before_the_death():
     for record in Unrecorded(), Died(cause="broken"), Aborted(), Retried():
         state.apply(record, 1.0)
     assert state == FlowState(retries=1)
+
+
+def test_an_async_block_checks_its_calls_without_blocking(jobs, client, prefix, monkeypatch):
+    client.create_queue(prefix + "windowless")
+    album, refused = Album(jobs), jobs.remote("refused", queue="windowless")
+
+    async def start():
+        async with jobs.flow() as flow:
+            flow.add(album.resize, 1)
+            with pytest.raises(raftq.errors.InvalidArgument, match="has no dedup_window"):
+                flow.add(refused)
+        return await flow.job.aprogress()
+
+    monkeypatch.delattr("raftq.jobs.cluster.ClusterBackend.run")
+    assert asyncio.run(start()) == Progress(0, 1)

@@ -46,7 +46,9 @@ class Flow:
         self._headers = trace_headers()
         self._bytes = _OVERHEAD_BYTES + len(msgspec.json.encode(self._headers))
         self._options: dict[str, Mapping[str, Any]] = {}
-        """The options of each queue that has been looked up, by its name."""
+        """The options of each queue that the flow uses, by its name."""
+        self._looked_up: dict[str, Mapping[str, Any] | None] = {}
+        """What the backend has said of each queue, used or not."""
         self._job: Job[Any] | None = None
         self._is_open = False
         self._is_used = False
@@ -69,7 +71,7 @@ class Flow:
     ) -> None:
         """Add a call to the current step. Later changes to its arguments have no effect.
 
-        A process's first call for a queue asks the cluster about it, and waits for at most two seconds.
+        In a plain `with` block, a queue's first call may ask the cluster about it, for at most two seconds.
 
         Args:
             task: A task of the same `Jobs`, or the result of its `using`.
@@ -147,8 +149,13 @@ class Flow:
         return call
 
     def _options_of(self, queue_name: str) -> Mapping[str, Any]:
+        if queue_name not in self._looked_up:
+            self._looked_up[queue_name] = self._backend().options_of(queue_name)
         if queue_name not in self._options:
-            self._options[queue_name] = self._backend().options_of(queue_name)
+            options = self._looked_up[queue_name]
+            if options is None:
+                options = self._tasks.new_queue(self._settings, queue_name)
+            self._options[queue_name] = options
             self._bytes += len(queue_name) + _BYTES_PER_CALL
         return self._options[queue_name]
 
@@ -175,6 +182,11 @@ class Flow:
             self._job = Job(backend.run(backend.send_flow(plan)), backend, self._tasks)
 
     async def __aenter__(self) -> Self:
+        # `add` cannot await. Its lookups would block the event loop, and any embedded node on it.
+        backend = self._backend()
+        names = [FLOWS_QUEUE, *sorted(self._tasks.declared_queues())]
+        options = await backend.run_async(backend.read_options(names))
+        self._looked_up = dict(zip(names, options, strict=True))
         return self.__enter__()
 
     async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:

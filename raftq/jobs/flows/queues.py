@@ -69,13 +69,15 @@ class FlowSender:
         self._grants: dict[str, CachedPermission] = {}
         self._journal_id: int | None = None
 
-    async def current_options(self, queue_name: str) -> Mapping[str, Any] | None:
-        """Return what `TaskQueues.current_options` does, or None if this user may not ask."""
+    async def recent_options(self, queue_name: str) -> Mapping[str, Any] | None:
+        """Return a queue's options: cached if recent, else from the cluster. None if this process cannot learn them."""
+        known = self._queues.known(queue_name)
+        if known is not None and not self._queues.is_stale(queue_name):
+            return known.config
         with suppress(RaftqError, TimeoutError):
             async with asyncio.timeout(_ASK_SECONDS):
                 if await self._may_send(queue_name):
                     return await self._queues.current_options(queue_name)
-        known = self._queues.known(queue_name)
         return None if known is None else known.config
 
     async def _may_send(self, queue_name: str) -> bool:
