@@ -5,6 +5,7 @@ It validates and copies each report for the worker to store, and loads the last 
 
 import json
 import math
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
@@ -29,7 +30,7 @@ _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 class ProgressReporter:
     """Reports and loads one attempt's progress. `check_blocking` raises if this thread must not wait."""
 
-    __slots__ = ("_check_blocking", "_control", "_is_known", "_previous")
+    __slots__ = ("_check_blocking", "_control", "_is_known", "_previous", "_process")
 
     def __init__(
         self, control: JobControl | None = None, check_blocking: Callable[[], None] = lambda: None
@@ -38,6 +39,7 @@ class ProgressReporter:
         self._check_blocking = check_blocking
         self._previous: Progress | None = None
         self._is_known = False
+        self._process = os.getpid()
 
     def report(self, done: float, of: float | None, cursor: Any) -> None:
         total = None if of is None else _amount(of, "of")
@@ -46,14 +48,24 @@ class ProgressReporter:
 
     def previous(self) -> Progress | None:
         if not self._is_known and (listener := self._control.listener) is not None:
+            self._refuse_fork()
             self._check_blocking()
             self.remember(listener.previous().result())
         return self._previous
 
     async def previous_async(self) -> Progress | None:
         if not self._is_known and (listener := self._control.listener) is not None:
+            self._refuse_fork()
             self.remember(await listener.previous().get())
         return self._previous
+
+    def _refuse_fork(self) -> None:
+        """Fail in a forked process. It lacks the worker's threads, and would wait for them for ever."""
+        if os.getpid() != self._process:
+            raise InvalidArgument(
+                "a forked process cannot load its job's progress; read `current().progress` in the "
+                "task, before the fork"
+            )
 
     def remember(self, report: Report | None) -> None:
         self._previous = progress_in(report)

@@ -7,6 +7,7 @@ import time
 import uuid
 from collections import Counter
 from contextlib import closing
+from types import SimpleNamespace
 
 import jobs_world as world
 import pytest
@@ -18,8 +19,10 @@ from raftq.client.transport.connection import Connection
 from raftq.embedded import Node
 from raftq.errors import AccessDenied, InvalidArgument
 from raftq.jobs import JobFailed, Jobs, Progress, Retry, current
+from raftq.jobs.reporting import ProgressReporter
 from raftq.launcher.processes import Processes
 from raftq.wire.frames import FrameKind
+from raftq.worker.control import JobControl
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs
@@ -225,6 +228,17 @@ def test_a_worker_runs_without_the_grants_and_uses_them_once_it_has_them(
                 assert len(found) == 3
     finally:
         nodes.kill_all()
+
+
+def test_a_forked_process_does_not_wait_for_the_workers_threads(monkeypatch):
+    control = JobControl()
+    control.listener = object()
+    reporter = ProgressReporter(control)
+    monkeypatch.setattr("raftq.jobs.reporting.os", SimpleNamespace(getpid=lambda: -1))
+    with pytest.raises(InvalidArgument, match="before the fork"):
+        reporter.previous()
+    with pytest.raises(InvalidArgument, match="before the fork"):
+        asyncio.run(reporter.previous_async())
 
 
 def circular():
