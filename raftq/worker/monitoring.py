@@ -4,7 +4,7 @@ The dispatcher calls this on the client's thread. A `JobMonitor`, from `raftq.jo
 
 A queue cancels only a waiting message. So once an aborted job has stopped, it is requeued with a
 delay, and then cancelled. After a crash between the two, the abort log still names it.
-A worker that may not cancel leaves that to others, and rejects the job if it is delivered again.
+A job that nobody could cancel is rejected when it is delivered again.
 """
 
 import asyncio

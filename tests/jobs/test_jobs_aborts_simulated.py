@@ -14,6 +14,7 @@ from support.waiting import until_async
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.client import BaseClient
 from raftq.client.consuming.consumer import Consumer
+from raftq.errors import QueueInStandby
 from raftq.jobs import Jobs, current
 from raftq.jobs.cluster import ClusterJobs
 from raftq.sim.environment.hardware import Hardware
@@ -202,3 +203,63 @@ def test_records_last_as_long_as_their_jobs(monkeypatch):
         assert scenario.run(job.wait(None)).status.reason == "cancelled"
         scenario.run(until_async(count_records, seconds=40, every=2, holds=lambda count: not count))
         assert len(scenario.starts[job.id]) == 1
+
+
+@pytest.mark.parametrize(("is_received", "reason"), [(False, "cancelled"), (True, "rejected")])
+def test_an_aborted_job_ends_beside_another_subscription(is_received, reason, monkeypatch):
+    with simulated(3, monkeypatch) as (_, scenario):
+        client = scenario.client
+        scenario.run(client.create_queue("default"))
+        scenario.run(client.subscribe("default", "audit"))
+        job = scenario.run(scenario.enqueue(ENDLESS))
+        if is_received:
+            messages = scenario.run(client.receive("default", subscription="audit", wait=5))
+            scenario.run(client.ack(messages))
+        scenario.start_worker("w1")
+        scenario.run(until_async(job.progress))
+        scenario.run(job.abort(40))
+        assert scenario.run(job.status()).reason == reason
+        assert len(scenario.starts[job.id]) == 1
+
+
+def stay_in_standby(monkeypatch, world, method_name, log, seconds):
+    """Let one method of every client fail for a while, as if this log were not promoted yet."""
+    method = getattr(BaseClient, method_name)
+    promoted_at = world.loop.time() + seconds
+
+    def refusing(self, name, *args, **kwargs):
+        if name == log and world.loop.time() < promoted_at:
+            raise QueueInStandby(name)
+        return method(self, name, *args, **kwargs)
+
+    monkeypatch.setattr(BaseClient, method_name, refusing)
+
+
+def abort_and_requeue(scenario):
+    """Return a job whose worker was stopped after its abort, so that nobody has cancelled it."""
+    job = scenario.run(scenario.enqueue(ENDLESS))
+    messages = scenario.run(scenario.client.receive("default", wait=5))
+    assert not scenario.run(job.abort(0))
+    scenario.run(scenario.client.nack(messages, count=False))
+    return job
+
+
+def test_a_worker_waits_for_the_promotion_of_the_aborts(monkeypatch):
+    with simulated(4, monkeypatch) as (world, scenario):
+        job = abort_and_requeue(scenario)
+        stay_in_standby(monkeypatch, world, "reader", "raftq-aborts", 3)
+        scenario.start_worker("w1")
+        assert scenario.run(job.wait(60)).status.reason == "cancelled"
+        assert not scenario.starts
+
+
+def test_a_job_does_not_start_over_while_its_progress_is_in_standby(monkeypatch):
+    with simulated(5, monkeypatch) as (world, scenario):
+        job = scenario.run(scenario.enqueue(20))
+        scenario.start_worker("w1")
+        scenario.run(until_async(job.progress))
+        scenario.workers["w1"].kill()
+        stay_in_standby(monkeypatch, world, "read_key", "raftq-progress", 8)
+        scenario.start_worker("w2")
+        assert scenario.run(job.wait(60)).status.state == "acked"
+        assert scenario.resumed == 1

@@ -10,8 +10,9 @@ Rules:
 3. Every worker of a queue completes its pending aborts, because the caller of `abort` may have died.
 4. A queue dead-letters a job that is requeued past its expiry or its delivery limit. The job is redriven to
    be cancelled, but not before the other workers have found the log: they would run it.
-5. A worker that may not cancel a job requeues it once, and then rejects it. Otherwise the job would be
-   redelivered for ever, and block its key. The job's last error tells any worker that it was requeued once.
+5. A job that cannot be cancelled is requeued once, and then rejected. Otherwise it would be redelivered for
+   ever, and block its key. The job's last error tells any worker that it was requeued once.
+6. A log that is still a standby copy counts as down, because a promotion opens the queues one by one.
 """
 
 import asyncio
@@ -29,7 +30,7 @@ from raftq.client.message_walk import MessageStateRange
 from raftq.client.queue_lookup import may_exist
 from raftq.client.results import QueueSummary
 from raftq.endings import DELIVERY_LIMIT, TTL_EXPIRED
-from raftq.errors import QueueNotFound, RaftqError
+from raftq.errors import QueueInStandby, QueueNotFound, RaftqError
 from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem
 from raftq.jobs.core.log_tail import LogTail
 from raftq.worker.monitoring import AbortNack
@@ -43,8 +44,11 @@ _LOOKUP_TIMEOUT_SECONDS: Final = 2.0
 """How long an outage may hold up the jobs of an application that may have no aborts at all."""
 _SWEEP_SECONDS: Final = Backoff(first=1.0, limit=15.0)
 
-_CANNOT_CANCEL: Final = (
+_LACKS_PERMISSION: Final = (
     "aborted, but its worker needs the send permission on the queue to cancel it"
+)
+_HAS_OTHER_SUBSCRIPTIONS: Final = (
+    "aborted; it can be cancelled only if no other subscription has received it"
 )
 
 
@@ -81,6 +85,10 @@ class AbortWatch:
                 self._is_forbidden = not await may_read(self._client, self._log.name)
                 if not self._is_forbidden:
                     await self._read(await self._wait_for_log(), on_abort)
+            except QueueInStandby as error:  # The worker's start keeps waiting (rule 6).
+                warn_of_problem(self._log.name, error)
+                await asyncio.sleep(_POLL_SECONDS)
+                continue
             except RaftqError as error:
                 if error.retriable or isinstance(error, QueueNotFound):
                     pause = _POLL_SECONDS
@@ -158,11 +166,18 @@ class AbortWatch:
     async def choose_nack(self, job: JobRef) -> AbortNack:
         """Decide whether the worker requeues or rejects an aborted job that it has received (rule 5)."""
         with suppress(RaftqError):
-            if not await is_granted(self._client, "send", job.place.queue):
+            if obstacle := await self._obstacle_to_cancelling(job.place.queue):
                 held = await runnable_job(self._client, job)  # Its message, unless it has ended.
-                has_returned = held is not None and held.detail.error == _CANNOT_CANCEL
-                return AbortNack(_CANNOT_CANCEL, is_rejected=has_returned)
+                has_returned = held is not None and held.detail.error == obstacle
+                return AbortNack(obstacle, is_rejected=has_returned)
         return AbortNack()
+
+    async def _obstacle_to_cancelling(self, queue: str) -> str:
+        """Return why the queue may refuse to cancel a waiting job, or "". Raises: RaftqError."""
+        if not await is_granted(self._client, "send", queue):
+            return _LACKS_PERMISSION
+        description = await self._client.describe_queue(queue)
+        return _HAS_OTHER_SUBSCRIPTIONS if len(description.subscriptions) > 1 else ""
 
     async def finish(self, job: JobRef) -> bool:
         """Cancel the job unless it is in flight, and return whether it can no longer run."""

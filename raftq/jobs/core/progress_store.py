@@ -21,7 +21,7 @@ from raftq.calls.progress import ProgressLog, ProgressRecord
 from raftq.calls.seen import MessageLocation
 from raftq.client.queue_lookup import may_exist
 from raftq.client.results import QueueSummary
-from raftq.errors import Conflict, InvalidArgument, QueueNotFound, RaftqError
+from raftq.errors import Conflict, InvalidArgument, QueueInStandby, QueueNotFound, RaftqError
 from raftq.jobs.core.log_access import CachedPermission, warn_of_problem
 from raftq.worker.control import Report
 
@@ -91,6 +91,8 @@ class AttemptProgress:
             try:
                 if not self._knows_previous:
                     await self._read()
+            except QueueInStandby:  # The log has the progress, and awaits its promotion (rule 4).
+                raise
             except RaftqError as error:
                 self._warn_or_raise(error)
         return self._previous
