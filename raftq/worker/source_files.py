@@ -77,7 +77,15 @@ def _scan(directories: Iterable[Path]) -> dict[str, _FileVersion]:
 
 def _python_files(root: Path) -> Iterator[Path]:
     """Yield the .py files below `root`, except hidden ones, such as editors' locks, and virtual environments."""
-    for directory, children, files in os.walk(root):
+    followed: set[Path] = set()
+    for directory, children, files in os.walk(root, followlinks=True):
+        if Path(directory).is_symlink():
+            target = Path(directory).resolve()
+            # A link to anything but a package may lead to a huge tree, and links can form a cycle.
+            if "__init__.py" not in files or target in followed:
+                children.clear()
+                continue
+            followed.add(target)
         is_environment = not _ENVIRONMENT_MARKS.isdisjoint([*children, *files])
         if is_environment and directory != str(root):
             children.clear()

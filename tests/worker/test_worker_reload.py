@@ -130,3 +130,16 @@ def test_a_package_elsewhere_is_found_without_importing_it(project, monkeypatch)
     monkeypatch.syspath_prepend(project)
     for name in "reloaded_shop.tasks", str(package / "tasks.py"):
         assert package.resolve() in source_files.source_directories(name)
+
+
+def test_a_linked_package_is_watched_but_no_other_link(project, tmp_path, monkeypatch):
+    monkeypatch.setattr(source_files, "_PAUSE_SECONDS", 0)
+    for name in "shared", "data":
+        (tmp_path / name).mkdir()
+        (project / name).symlink_to(tmp_path / name)
+    (tmp_path / "shared/cycle").symlink_to(tmp_path / "shared")
+    changes = source_files.changed_sources([project])
+    assert next(changes) == []
+    (tmp_path / "shared/__init__.py").touch()
+    (tmp_path / "data/script.py").touch()
+    assert next(changes) == [project / "shared/__init__.py"]
