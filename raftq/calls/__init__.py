@@ -27,6 +27,7 @@ Changing jobs
     aborting     aborts a job or a flow that a tool has found
     aborts       requests the abort of one job, through a log that workers follow
     returns      sends dead letters from a dead-letter queue back to their source
+    return_capacity  tells how many of them fit in a queue that drops its oldest messages
     forwarded    does that for chosen dead letters, without receiving the others
 The application's auxiliary logs
     log_names    their names

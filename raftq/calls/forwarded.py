@@ -22,6 +22,7 @@ from raftq.calls.returns import SHOWN_DEDUP_ID, DeadLetterReturner, Kept, Sent
 from raftq.client.client import AsyncClient
 from raftq.client.message import BaseMessage
 from raftq.client.message_walk import MessageWalker, WalkedMessage
+from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument
 from raftq.reserved_names import DEAD_HEADER_PREFIX
 
@@ -58,14 +59,20 @@ async def check_removal(client: AsyncClient, holder: str) -> None:
 
     Call this before sending copies. A failed removal would leave each message in both queues.
     """
+    subscription = await _sole_subscription(client, holder)
+    await client.redrive(holder, subscription=subscription, offsets=[_NO_MESSAGE], dry_run=True)
+    await client.cancel(holder, [_NO_MESSAGE], ready=True)
+
+
+async def _sole_subscription(client: AsyncClient, holder: str) -> str:
+    """Return the name of the dead-letter queue's only subscription. Raises: RaftqError."""
     [stats] = await client.queue_stats(holder)
     if len(stats.subscriptions) > 1:
         raise InvalidArgument(
             f"the dead-letter queue {holder!r} has other subscriptions, which would lose these letters; "
             "redrive them from that queue's page in the dashboard"
         )
-    await client.redrive(holder, offsets=[_NO_MESSAGE], dry_run=True)
-    await client.cancel(holder, [_NO_MESSAGE], ready=True)
+    return next(iter(stats.subscriptions), DEFAULT_SUBSCRIPTION)
 
 
 async def return_from_log(
@@ -126,7 +133,10 @@ class SubscriptionReturn:
         """
         returner = await open_return(self.client, holder=self.holder, queue=self.origin.queue)
         returner = replace(returner, is_exclusive=True)
-        messages = await MessageWalker.open(self.client, self.holder, only=self.origin.has)
+        subscription = await _sole_subscription(self.client, self.holder)
+        messages = await MessageWalker.open(
+            self.client, self.holder, only=self.origin.has, subscription=subscription
+        )
         rows = (await self.client.describe_queue(self.holder)).partitions
         total = sum(row.next_offset - row.first_offset for row in rows)
         if not self.dry_run:

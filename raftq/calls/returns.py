@@ -12,6 +12,7 @@ Rules:
    return within the dedup window.
 4. If a send stores only some copies, as in a full queue, their dead letters are removed before the error is
    raised.
+5. A queue that drops its oldest messages counts as full when it would drop one (`return_capacity`).
 """
 
 from collections import defaultdict
@@ -19,11 +20,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
+from raftq.batch.headers import encode_headers
 from raftq.calls.format import level_of
 from raftq.calls.reading import call_in
+from raftq.calls.return_capacity import ReturnCapacity
 from raftq.client.api import QueueClient
 from raftq.client.client import AsyncClient
-from raftq.client.encryption import Keyring
+from raftq.client.encryption import OVERHEAD_BYTES, Keyring
 from raftq.client.message import BaseMessage, Message
 from raftq.client.producing.receipts import Receipt
 from raftq.client.returning import DeadLetterCopy, copies_of, filter_refusal, missing_refusal
@@ -119,23 +122,43 @@ class DeadLetterReturner:
         for letter, copy in copies.items():
             if shown_id := await self.shown_id(letter):
                 copy.headers[SHOWN_DEDUP_ID] = shown_id
+        stored: dict[BaseMessage, Receipt] = {}
+        part: list[BaseMessage] = []
+        capacity = self._capacity()
         try:
-            receipts = await self.publish(
-                [self._body_of(letter) for letter in copies],
-                keys=[letter.key for letter in copies],
-                headers=[copy.headers for copy in copies.values()],
-                timestamp=[copy.timestamp for copy in copies.values()],
-                priority=[self._priority_of(letter) for letter in copies],
-                dedup_id=[self._dedup_id_of(letter) for letter in copies] if deduplicates else None,
-            )
+            while part := list(copies)[len(stored) :]:
+                if capacity is not None:
+                    sizes = [self._size_of(letter, copies[letter]) for letter in part]
+                    part = part[: await capacity.wait_for_some(sizes)]
+                receipts = await self.publish(
+                    [self._body_of(letter) for letter in part],
+                    keys=[letter.key for letter in part],
+                    headers=[copies[letter].headers for letter in part],
+                    timestamp=[copies[letter].timestamp for letter in part],
+                    priority=[self._priority_of(letter) for letter in part],
+                    dedup_id=list(map(self._dedup_id_of, part)) if deduplicates else None,
+                )
+                stored.update(zip(part, receipts, strict=True))
         except RaftqError as error:
-            stored = {
-                letter: outcome
-                for position, letter in enumerate(copies)
-                if isinstance(outcome := error.by_position.get(position), Receipt)
-            }
+            for position, letter in enumerate(part):
+                if isinstance(outcome := error.by_position.get(position), Receipt):
+                    stored[letter] = outcome
             return stored, error
-        return dict(zip(copies, receipts, strict=True)), None
+        return stored, None
+
+    def _capacity(self) -> ReturnCapacity | None:
+        """Return what enforces rule 5, if it applies. A federation does not report its capacity."""
+        drops_oldest = self.target.config.get("overflow") == "drop_oldest"
+        if drops_oldest and isinstance(self.client, AsyncClient):
+            return ReturnCapacity(self.client, self.target.name)
+        return None
+
+    def _size_of(self, letter: BaseMessage, copy: DeadLetterCopy) -> int:
+        """Return what a copy counts against `max_bytes`."""
+        body_bytes = len(self._body_of(letter))
+        if self.target.config.get("encrypted"):
+            body_bytes += OVERHEAD_BYTES
+        return body_bytes + len(letter.key or b"") + len(encode_headers(copy.headers))
 
     def _body_of(self, letter: BaseMessage) -> bytes:
         # SQS attributes can ask for encryption in a queue that also has plain bodies, so a marker is needed.

@@ -163,13 +163,21 @@ class MessageWalker:
         self._may_send: bool | None = None
 
     @classmethod
-    async def open(cls, client: BaseClient[Any], queue: str, *, only: Choice | None = None) -> Self:
-        """Look the queue up, and return a walker for its default subscription.
+    async def open(
+        cls,
+        client: BaseClient[Any],
+        queue: str,
+        *,
+        only: Choice | None = None,
+        subscription: str = DEFAULT_SUBSCRIPTION,
+    ) -> Self:
+        """Look the queue up, and return a walker for one of its subscriptions.
 
         Messages that `only` rejects are left out before they are decrypted, so they need no key.
         """
         router = client._router  # noqa: SLF001
-        return cls(client, await router.recent_queue(queue, client.timeout), only)
+        info = await router.recent_queue(queue, client.timeout)
+        return cls(client, info, only, subscription=subscription)
 
     async def detail_at(self, partition: int, offset: int) -> MessageStateRange:
         """Return the state and the attempts of one message, also if it is finished."""

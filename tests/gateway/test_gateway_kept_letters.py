@@ -6,7 +6,7 @@ import pytest
 from gateway_world import run
 
 from raftq.calls.forwarded import DeadLetterOrigin, SubscriptionReturn
-from raftq.errors import NoQuorum, QueueExists, QueueFull
+from raftq.errors import InvalidArgument, NoQuorum, QueueExists, QueueFull
 
 BOTH = {"type": ["paid", "refund"]}
 PAID = {"type": "paid"}
@@ -103,6 +103,40 @@ def test_a_failure_between_the_send_and_the_removal_loses_nothing(monkeypatch, o
             await return_billing(client)
         assert await return_billing(client) == (2, {})
         assert await take(client, "billing") == ["refund", "paid"] * copies
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("limit", [{"max_messages": 2}, {"max_bytes": 150}])
+@pytest.mark.parametrize("is_consumed", [False, True])
+def test_a_return_makes_a_full_queue_drop_nothing(limit, is_consumed):
+    async def scenario(gateway):
+        client = await bury(gateway.admin, overflow="drop_oldest", **limit)
+        await client.send("q", b"x" * 30, headers=PAID)
+        returning = asyncio.ensure_future(return_billing(client))
+        if is_consumed:
+            await asyncio.sleep(2)
+        else:
+            with pytest.raises(QueueFull, match="would drop"):
+                await returning
+        assert await take(client, "billing") == ["paid", "refund"]
+        assert await take(client, "default") == ["paid"]
+        await (returning if is_consumed else return_billing(client))
+        assert await take(client, "billing") == ["paid"]
+
+    run(scenario)
+
+
+def test_the_dead_letter_queue_needs_a_single_subscription_of_any_name():
+    async def scenario(gateway):
+        client = await bury(gateway.admin)
+        await client.subscribe("dead", "operators")
+        with pytest.raises(InvalidArgument, match="other subscriptions"):
+            await return_billing(client, dry_run=True)
+        await client.unsubscribe("dead", "default")
+        assert await return_billing(client) == (2, {})
+        assert await take(client, "billing") == ["refund", "paid"]
+        assert len(await take(client, "operators", "dead")) == 2
 
     run(scenario)
 

@@ -13,7 +13,9 @@ from raftq.host import Group
 from raftq.host.history import history_since
 from raftq.ids import Partition, QueueId
 from raftq.queue.administration.queries import PartitionStats, describe_partition
+from raftq.queue.config import DROP_OLDEST
 from raftq.queue.machine import QueueMachine
+from raftq.queue.state.partition import Partition as PartitionState
 from raftq.server.admin.consumer_list import consumers_in_group
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.subscription_status import subscription_statuses
@@ -140,6 +142,8 @@ class GroupDescription:
                 row["log"] = log_status(partition, name)
             if partition.filters.unmatched:
                 row["unmatched"] = partition.filters.unmatched
+            if partition.config.overflow == DROP_OLDEST:
+                _add_free_capacity(row, partition)
             if partition.versions is not None:  # The key index of `index_keys`.
                 row["keys"] = len(partition.versions)
                 row["removed"] = partition.bounds.removed_messages
@@ -193,6 +197,13 @@ def _stats_of(machine: QueueMachine, queue: QueueId, number: Partition) -> Parti
         return describe_partition(found)
     check_available(machine, queue, [number])
     raise Busy(f"partition {number} is not open in its group yet", retry_after=0.1)
+
+
+def _add_free_capacity(row: ops.PartitionStatus, partition: PartitionState) -> None:
+    if messages_max := partition.config.messages_share(partition.number):
+        row["free_messages"] = max(messages_max - partition.backlog.messages, 0)
+    if bytes_max := partition.config.bytes_share(partition.number):
+        row["free_bytes"] = max(bytes_max - partition.backlog.message_bytes, 0)
 
 
 def _narrowed(stats: PartitionStats, name: str) -> PartitionStats:

@@ -366,6 +366,7 @@ class PartitionStatus(PartitionRoute):
     `released` is the truncation point: bodies below this offset may have been removed from disk.
     With `index_keys`, it has a version for `keys` key hashes, and has `removed` that many messages from `first_offset` on.
     `unmatched` counts the messages that matched the filter of no subscription.
+    With the `overflow` "drop_oldest", `free_messages` and `free_bytes` say what is left of each limit that is set.
     `moving` is present while a move has taken the partition out of service.
     `history_since` is the earliest log time from which its leader can replay the group's log.
     """
@@ -381,6 +382,8 @@ class PartitionStatus(PartitionRoute):
     keys: NotRequired[int]
     removed: NotRequired[int]
     unmatched: NotRequired[int]
+    free_messages: NotRequired[int]
+    free_bytes: NotRequired[int]
     history_since: NotRequired[int]
     erasure: NotRequired[ErasureStatus]
     deleted_data: NotRequired[list[DeletedData]]
