@@ -14,7 +14,7 @@ from functools import cache
 import pytest
 import typer.main
 import typer.testing
-from support import clean_start, collecting, default_run, seeds, spark_workers, timings
+from support import clean_start, collecting, default_run, scenarios, seeds, spark_workers, timings
 
 from raftq.env.loop import loop_factory
 from raftq.spark.java import SparkUnavailableError
@@ -38,7 +38,7 @@ def pytest_addoption(parser):
         "--seed-offset", type=int, default=0, metavar="N", help="add N to every seed of the tests"
     )
     parser.addoption(
-        "--scenarios", action="store_true", help="run one case of each test that is wholly soak"
+        "--scenarios", action="store_true", help="run the soak tests that are not further seeds"
     )
     parser.addoption("--sample", type=int, metavar="N", help="run only N of the selected tests")
     parser.addoption("--sample-seed", default="", metavar="TEXT", help="draw another sample")
@@ -130,18 +130,9 @@ def outside_half(config, items):
 
 
 def outside_scenarios(config, items):
-    """Keep the first case of each function that CI never runs. Other soak tests only add seeds or cases."""
     if not config.getoption("scenarios"):
         return set()
-    cases = defaultdict(list)
-    for item in items:
-        cases[item.nodeid.partition("[")[0]].append(item)
-    scenarios = {
-        tests[0]
-        for tests in cases.values()
-        if all(test.get_closest_marker("soak") for test in tests)
-    }
-    return set(items) - scenarios
+    return set(items) - scenarios.among(items)
 
 
 def outside_sample(config, items):

@@ -97,10 +97,43 @@ def test_a_run_collects_only_what_is_listed(tmp_path, options, passed):
     assert f"{len(passed.split())} passed" in output.splitlines()[-1]
 
 
-def test_the_scenarios_are_the_tests_that_have_only_soak_cases(tmp_path):
-    write_project(tmp_path, {"test_a.py": SAMPLE}, {})
+def test_the_scenarios_try_each_test_and_named_value_that_ci_does_not(tmp_path):
+    sample = """
+import pytest
+
+@pytest.mark.campaign("fault")
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("fault", ["kill", "freeze", print])
+def test_faults(fault, seed): pass
+
+@pytest.mark.soak
+@pytest.mark.parametrize("pool", ["threads", "solo"])
+@pytest.mark.parametrize("secure", [False, True])
+def test_pools(secure, pool): pass
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seeds", [(1, 2), (3, 4)])
+def test_long(seeds): pass
+"""
+    write_project(tmp_path, {"test_a.py": SAMPLE, "test_b.py": sample}, {})
     output = run_pytest(tmp_path, "-rp", "-m", "soak", "--scenarios")
-    assert re.findall(r"PASSED .*::test_(\S+)", output) == ["matrix[b-1]"]
+    assert re.findall(r"PASSED .*::test_(\S+)", output) == [
+        "matrix[b-1]",
+        "faults[freeze-1]",
+        "faults[print-1]",
+        "pools[False-threads]",
+        "pools[True-solo]",
+        "long[seeds0]",
+    ]
+
+
+def test_the_page_on_releasing_lists_the_steps_of_the_release_check():
+    script = (ROOT / "tools/release-check").read_text()
+    page = (ROOT / "docs/developing/releasing.md").read_text()
+    [default_steps] = re.findall(r"then steps=\((.*)\)", script)
+    listed_steps = re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE)
+    assert listed_steps == default_steps.split()
+    assert set(listed_steps) == set(re.findall(r"^check_(\w+)\(\)", script, re.MULTILINE))
 
 
 def test_a_sample_takes_each_function_before_a_second_case(tmp_path):
