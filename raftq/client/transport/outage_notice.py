@@ -7,6 +7,7 @@ from typing import Final
 
 from raftq.client.transport.url import Address
 from raftq.env.network import parse_ip
+from raftq.errors import CredentialsExpired
 
 _SILENT_SECONDS: Final = 1.5
 """How long the nodes may neither accept nor refuse a connection before the notice."""
@@ -41,6 +42,10 @@ class OutageNotice:
     def unreachable(self) -> None:
         """Log the notice if a call is waiting."""
         self._log_once(self.advice)
+
+    def login_expired(self, error: CredentialsExpired) -> None:
+        """Log the notice with its cause. The nodes respond, but the outage lasts until a login succeeds."""
+        self._log_once(f": {error}")
 
     def _slow(self) -> None:
         """Log the notice without implying that the cluster is down, since it may only be busy."""

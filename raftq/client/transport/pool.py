@@ -33,6 +33,7 @@ from raftq.errors import (
     CertificateExpired,
     ClusterMismatch,
     ConnectionFailed,
+    CredentialsExpired,
     RaftqError,
     TlsError,
 )
@@ -285,7 +286,8 @@ class ConnectionPool(ABC):
                 # While some node may come back, a foreign node at one address is only an outage.
                 is_foreign = self.cluster and isinstance(failure, ClusterMismatch | TlsError)
                 if type(failure) is not ConnectionFailed and (is_lost or not is_foreign):
-                    self.outage.end()
+                    if not isinstance(failure, CredentialsExpired):
+                        self.outage.end()
                     raise failure
             self.outage.unreachable()
             problem = f"no node could be reached: {'; '.join(map(str, failures))}"
@@ -425,6 +427,8 @@ class ConnectionPool(ABC):
                 self._mismatches[address] = mismatches + 1
             if isinstance(error, AuthenticationFailed):
                 self.on_login_refused()
+            if isinstance(error, CredentialsExpired):
+                self.outage.login_expired(error)
             self._avoid(address, AVOID_US)
             raise
         self.outage.end()

@@ -26,6 +26,7 @@ from raftq.errors import (
     CertificateExpired,
     ClusterMismatch,
     ConnectionFailed,
+    CredentialsExpired,
     NoQuorum,
     Outcome,
     ProtocolError,
@@ -52,7 +53,7 @@ class RetryDeadline:
     """The deadline and backoff of one call. Await `after` whenever an attempt fails."""
 
     __slots__ = (
-        "_call_until", "_expired_certificate", "_explain", "_outside", "_seconds", "_tries",
+        "_call_until", "_expiry", "_explain", "_outside", "_seconds", "_tries",
         "_whole", "before_retry", "full", "holds_messages", "is_patient", "unknown", "until",
     )  # fmt: skip
 
@@ -71,7 +72,8 @@ class RetryDeadline:
         self._whole: RetryDeadline | None = None
         self._seconds = seconds
         self._tries = 0
-        self._expired_certificate: CertificateExpired | None = None
+        self._expiry: CertificateExpired | CredentialsExpired | None = None
+        """Why the last handshake was refused, if a renewal would help."""
         self.until = outside.clock.monotonic() + int(seconds * SECOND_US)
         """No attempt begins after this."""
         self._call_until = self.until
@@ -137,11 +139,11 @@ class RetryDeadline:
         self._tries += 1
         if self._outside.clock.monotonic() + pause >= self.until:
             # The last attempt may have had too little time for a handshake.
-            raise self.final(
-                (self._expired_certificate or error) if type(error) is ConnectionFailed else error
-            )
+            raise self.final((self._expiry or error) if type(error) is ConnectionFailed else error)
         if type(error) is not ConnectionFailed:
-            self._expired_certificate = error if isinstance(error, CertificateExpired) else None
+            self._expiry = (
+                error if isinstance(error, CertificateExpired | CredentialsExpired) else None
+            )
         return pause
 
     def _backoff_us(self, error: WireError) -> int:
