@@ -259,6 +259,7 @@ class JobDispatcher:
             fetches_ahead=policy.fetches_ahead,
             admits=self._isolation.admits if self._isolation else lambda _: True,
             runs_alone=partial(runs_alone, policy.supervised),
+            on_isolation=self._log_isolation,
         )
         """Picks the next prefetched message, and decides how many each consumer (feed) fetches."""
         for consumer in consumers:
@@ -411,6 +412,12 @@ class JobDispatcher:
                 consumer.review()  # It carries out what the scheduler has decided.
         except Exception as error:
             self._fail(error)
+
+    def _log_isolation(self, suspect: BaseMessage) -> None:
+        if self._policy.slots > 1:
+            handler = self._policy.supervised
+            job_id = "" if handler is None else handler.job_id(suspect)
+            failures.log_isolation(failures.JobLabel(suspect, job_id=escape(job_id)))
 
     def _start(self, consumer: PolledConsumer, message: BaseMessage) -> None:
         seconds = self._policy.max_handling_time or consumer.info.max_handling_us / SECOND_US

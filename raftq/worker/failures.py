@@ -148,5 +148,15 @@ def log_return(label: JobLabel) -> None:
     )
 
 
+def log_isolation(label: JobLabel) -> None:
+    """Log why a worker leaves its slots free. Beside a long job, it would otherwise seem to hang."""
+    log.warning(
+        "%s must run alone, because it may have crashed a worker. Nothing else starts here until it "
+        "and the running handlers have ended; with --processes, other jobs would go on",
+        label.job_id or repr(label.message),
+        extra=label.extra(),
+    )
+
+
 def _shown(error: str) -> str:
     return escape(error[:_ERROR_LENGTH_MAX])

@@ -98,9 +98,11 @@ def test_a_job_that_kills_its_worker_is_named_before_it_runs_again(create, work)
     jobs = create(queue_options={"backoff": "1ms"})
     job = enqueue(jobs, "crashes")
     for is_back in False, True:
-        records, _ = work(status=-signal.SIGKILL)
+        records, _ = work("--concurrency=2", status=-signal.SIGKILL)
         named = [each["job_id"] for each in records if "starts again" in each["event"]]
         assert named == [job.id] * is_back
+        isolated = [each["job_id"] for each in records if "must run alone" in each["event"]]
+        assert isolated == named
         until(lambda: job.status().state == "ready")
     records, noted = work()
     [death] = [each for each in records if "cause" in each]

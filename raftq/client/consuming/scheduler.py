@@ -119,6 +119,7 @@ class MessageScheduler:
         fetches_ahead: bool = True,
         admits: Callable[[BaseMessage], bool] = lambda _: True,
         runs_alone: Callable[[BaseMessage], bool] = must_run_alone,
+        on_isolation: Callable[[BaseMessage], None] = lambda _: None,
     ) -> None:
         self.feeds: list[ConsumerFeed[Any]] = []
         self.isolation_us: int | None = None
@@ -127,6 +128,8 @@ class MessageScheduler:
         self._isolates = isolates
         self._admits = admits
         self._runs_alone = runs_alone
+        self._on_isolation = on_isolation
+        """Called with a suspect when rule 5 begins to keep other messages waiting for it."""
         self.fetches_ahead = fetches_ahead
         self._queues = defaultdict[str, _QueueLoad](_QueueLoad)
         self._running: dict[BaseMessage, _RunningHandler] = {}
@@ -150,6 +153,7 @@ class MessageScheduler:
             start = suspect if self._may_start(suspect.feed) else None
         elif self._isolates and start and self._runs_alone(start.message):
             self._suspect = start
+            self._on_isolation(start.message)
         return None if free <= 0 or self._blocks_starts() else start
 
     def _choose(self, free: int) -> StartDecision | None:
