@@ -10,7 +10,6 @@ Rules:
 
 import hashlib
 import json
-import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
@@ -18,7 +17,7 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 import msgspec
 
 from raftq.calls.format import Call, call_id
-from raftq.calls.log_names import APPLICATION_LOGS, RESULTS_LOG
+from raftq.calls.log_names import APPLICATION_LOGS, RESULTS_LOG, create_command
 from raftq.calls.reading import call_in
 from raftq.calls.seen import MessageLocation, SeenJob
 from raftq.client import tracing
@@ -121,12 +120,13 @@ class JobLog(Generic[Record]):
 
     def creation_denied(self, queue: QueueSummary) -> AccessDenied:
         """Return the error for a user who needs the log for this queue, and may not create it."""
-        flags = "--index-keys --keep-last 1 --forget-keys --retain-seconds 7d"
-        if self._needs_encryption(queue):
-            flags += " --encrypted"
+        prefix = self._application.prefix
+        command = create_command(
+            prefix, self.name.removeprefix(prefix), is_encrypted=self._needs_encryption(queue)
+        )
         return AccessDenied(
             f"the log {self.name!r} does not exist, and this user may not create it; an "
-            f"administrator can run `raftq queue create {shlex.quote(self.name)} {flags}`"
+            f"administrator can run `{command}`"
         )
 
     async def read(self, place: MessageLocation) -> tuple[Record | None, int | None]:

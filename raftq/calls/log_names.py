@@ -1,8 +1,10 @@
 """The names of the auxiliary logs of a task application, and of its queue of flows (workflows).
 
 In the cluster, each name follows the application's `queue_prefix`. The logs store records, and never jobs.
+If the application may not create them, errors and checks give an administrator the `create_command`.
 """
 
+import shlex
 from collections.abc import Iterable
 from typing import Final
 
@@ -25,6 +27,22 @@ APPLICATION_LOGS: Final = (
 
 FLOWS_QUEUE: Final = flow_queues.NAME
 """Has one message for each flow. These are jobs, but they stay in flight while they wait for their steps."""
+
+_ONE_RECORD_PER_JOB: Final = "--index-keys --keep-last 1 --forget-keys --retain-seconds 7d"
+CREATE_FLAGS: Final = {
+    ABORTS_LOG: _ONE_RECORD_PER_JOB,
+    PROGRESS_LOG: _ONE_RECORD_PER_JOB,
+    SCHEDULES_LOG: "--retain-seconds 7d --retain-bytes 2MiB",
+    FAILURES_LOG: "--retain-seconds 7d --retain-bytes 16MiB",
+    JOURNAL_LOG: "--retain log --index-keys --forget-keys --max-message-bytes 16MiB",
+    FLOWS_QUEUE: "--delivery-limit 0 --max-message-bytes 4MiB",
+}
+
+
+def create_command(prefix: str, name: str, *, is_encrypted: bool) -> str:
+    """Return the command that creates one of the names in `CREATE_FLAGS`."""
+    command = f"raftq queue create {shlex.quote(prefix + name)} {CREATE_FLAGS[name]}"
+    return f"{command} --encrypted" if is_encrypted else command
 
 
 def is_application_log(queue: str) -> bool:

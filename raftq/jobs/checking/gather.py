@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
+from raftq.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.client.api import QueueClient
 from raftq.client.client import BaseClient
 from raftq.client.message_walk import MessageWalker
@@ -58,6 +58,7 @@ async def gather(
     if isinstance(client, BaseClient):
         facts.user = await user_of(client)
         facts.abandoned = await deployment.abandoned_queues(client)
+        await _gather_logs(client, deployment.settings.queue_prefix, facts)
     for name in dict.fromkeys(_queues_to_look_up(deployment)):
         if facts.user is None or facts.user.sees(name):
             try:
@@ -77,18 +78,24 @@ async def gather(
     return facts
 
 
-async def _gather_flows(
-    client: BaseClient[Any], deployment: Deployment, facts: DeploymentFacts, progress: Progress
-) -> None:
-    """Add the queue of flows (workflows), the log of their progress and their pending calls, if visible."""
+async def _gather_logs(client: BaseClient[Any], prefix: str, facts: DeploymentFacts) -> None:
+    """Add the application's auxiliary logs and its queue of flows (workflows), if visible."""
     assert facts.user is not None
-    flows = deployment.settings.queue_prefix + FLOWS_QUEUE
-    journal = deployment.settings.queue_prefix + JOURNAL_LOG
-    for name in filter(facts.user.sees, (flows, journal)):
+    names = [prefix + name for name in CREATE_FLAGS]
+    for name in filter(facts.user.sees, names):
         try:
             facts.queues[name] = await client.get_queue(name)
         except (QueueNotFound, InvalidQueueName):  # A prefix may leave no room for the name.
             facts.missing.add(name)
+
+
+async def _gather_flows(
+    client: BaseClient[Any], deployment: Deployment, facts: DeploymentFacts, progress: Progress
+) -> None:
+    """Add the calls that flows have yet to make, if visible."""
+    assert facts.user is not None
+    flows = deployment.settings.queue_prefix + FLOWS_QUEUE
+    journal = deployment.settings.queue_prefix + JOURNAL_LOG
     if flows not in facts.queues:
         return
     described = await client.describe_queue(flows)

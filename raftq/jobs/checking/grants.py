@@ -1,7 +1,7 @@
 """Finds the permissions that a worker's user lacks, for the pre-deploy check (`--check`).
 
 A missing permission is a problem if the worker needs it to run jobs, and a note if only an optional feature
-needs it. Each finding includes the command that grants the permission.
+needs it. Each finding includes the command that grants the permission, or that creates a missing log.
 """
 
 import shlex
@@ -14,6 +14,7 @@ from raftq.calls.log_names import (
     JOURNAL_LOG,
     PROGRESS_LOG,
     SCHEDULES_LOG,
+    create_command,
 )
 from raftq.jobs.checking.deployment import Deployment, WorkerPermission
 from raftq.jobs.checking.gather import DeploymentFacts
@@ -42,6 +43,36 @@ def grant_findings(
         needs = [need for need in optional if need.purpose == purpose]
         text = f"the user {user.name!r} lacks the optional grants to {purpose}"
         yield Finding("note", "grant", needs[0].queue, text, _remedy(user, needs))
+    yield from _missing_logs(deployment, facts, user)
+
+
+def _missing_logs(deployment: Deployment, facts: DeploymentFacts, user: User) -> Iterator[Finding]:
+    """Report the optional logs that the worker may use but not create. Its grants on them have no effect yet."""
+    prefix = deployment.settings.queue_prefix
+    has_encrypted_queue = any(queue.config.get("encrypted") for queue in facts.queues.values())
+    results = deployment.settings.new_results_log(has_encrypted_queue=has_encrypted_queue)
+    for name, feature in _optional_logs(deployment):
+        queue = prefix + name
+        if queue in facts.missing and not user.may("manage", queue):
+            text = (
+                f"{queue!r} is needed for {feature}, but does not exist, "
+                f"and the user {user.name!r} may not create it"
+            )
+            command = create_command(prefix, name, is_encrypted=results["encrypted"])
+            yield Finding("note", "new_queue", queue, text, f"As an administrator, run `{command}`")
+
+
+def _optional_logs(deployment: Deployment) -> Iterator[tuple[str, str]]:
+    """Yield each log's name without the prefix, and the feature that needs it."""
+    yield ABORTS_LOG, "aborting running jobs"
+    yield FAILURES_LOG, "showing where jobs have failed"
+    if deployment.has_progress:
+        yield PROGRESS_LOG, "keeping the progress of jobs"
+    if deployment.work.schedules:
+        yield SCHEDULES_LOG, "showing schedules"
+    if deployment.has_flows:
+        yield JOURNAL_LOG, "flows"
+        yield FLOWS_QUEUE, "flows"
 
 
 def _needs(
