@@ -160,7 +160,7 @@ class TaskDefinition(DeclaredTask):
         if failed is not None:
             functions.append(failed.function)
             call = replace(call, annotated_by=failed.name)
-        return write_arguments(call, functions)
+        return write_arguments(call, functions, is_remote=self.is_remote)
 
     def _format(
         self, template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]

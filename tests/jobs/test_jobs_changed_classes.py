@@ -26,6 +26,7 @@ from raftq.calls.format import body_with_digest, decode, encode, shortest_body
 from raftq.jobs import InvalidCall, JobFailed
 from raftq.jobs.outcomes import JobOutcome, without_shape
 from raftq.jobs.values.hints import TypeHint
+from raftq.jobs.values.remote_names import warn_of_other_names
 from raftq.jobs.values.shapes import shape_digest
 
 cluster, client, create, prefix = world.cluster, world.client, world.create, world.prefix
@@ -34,6 +35,8 @@ ID = UUID(int=7)
 Old = Enum("Action", "DELETE REMIND")
 New = Enum("Action", "ARCHIVE DELETE REMIND")
 Color = Enum("Color", "RED GREEN BLUE")
+Level = IntEnum("Level", "LOW MEDIUM HIGH")
+Urgency = IntEnum("Urgency", "LOW NORMAL HIGH")
 Size = StrEnum("Size", "SMALL LARGE")
 both_ways = pytest.mark.parametrize("carry", [as_argument, as_result])
 
@@ -180,12 +183,126 @@ def test_a_remote_sender_may_use_other_types_than_the_worker():
         as_argument({"id": ID, "more": 1}, REMOTE, record(id=UUID))
 
 
+def test_a_remote_sender_may_have_its_own_names(caplog):
+    warn_of_other_names.cache_clear()
+    for _ in range(2):
+        assert as_argument(Level.MEDIUM, REMOTE, Urgency) is Urgency.NORMAL
+    assert caplog.text.count("by value or position") == 1
+    short, long = Flag("Rights", "R W"), Flag("Rights", "READ WRITE")
+    assert as_argument(short.R | short.W, REMOTE, long) == long.READ | long.WRITE
+    assert as_argument(named(x=int, y=int)(1, 2), REMOTE, named(lat=int, lon=int)).lon == 2
+    assert as_argument(Level.LOW, REMOTE, Color | Urgency) is Urgency.LOW
+    assert as_argument(Level.HIGH, REMOTE, IntEnum("Level", "LOW") | int) == 3
+    sent = record(level=Level, more=int)(Level.LOW, 1)
+    assert as_argument(sent, REMOTE, typed_dict(level=Level, other=int)) == vars(sent)
+
+
+@pytest.mark.parametrize("count", [3, 200])
+def test_a_remote_name_that_was_removed_does_not_become_its_neighbor(count):
+    names = [f"name{number}" for number in range(count)]
+    before, after = Enum("Action", names), Enum("Action", names[1:])
+    with pytest.raises(InvalidCall, match="no member name0"):
+        as_argument(before.name0, REMOTE, after)
+    with pytest.raises(InvalidCall, match="unknown field 'x'"):
+        as_argument(named(x=int, y=int)(1, 2), REMOTE, named(y=int, z=int))
+
+
+def test_a_remote_value_is_not_translated_like_an_equal_one_beside_it():
+    risk = IntEnum("Risk", "HIGH LOW")
+    for other in 1, risk.HIGH:
+        sent = [{"level": Level.LOW, "risk": other}]
+        [row] = as_argument(sent, REMOTE, list[record(level=Urgency, risk=risk)])
+        assert (row.level.name, row.risk.name) == ("LOW", "HIGH")
+        assert as_argument((Level.LOW, other), REMOTE, tuple[Urgency, risk])[1] is risk.HIGH
+    point, cell = named(x=int, y=int), named("Cell", y=int, x=int)
+    assert as_argument({"a": point(1, 2), "b": [3, 4]}, REMOTE, record(a=point, b=cell)).b.y == 3
+
+
+def test_a_remote_on_failure_may_have_its_own_names(create):
+    jobs, other, seen = create(), create(), []
+    german = Enum("Farbe", "ROT GRUEN BLAU")
+
+    @jobs.task(name="paint", delivery_limit=1, on_failure=jobs.remote("note", queue="notes"))
+    def paint(level: Level, color: Color):
+        raise ValueError(level, color)
+
+    @other.task(name="note", queue="notes")
+    def note(level: Urgency, color: german):
+        seen.extend([level.name, color.name])
+
+    paint.enqueue(Level.MEDIUM, Color.RED)
+    jobs.worker(burst=True).run()
+    other.worker(burst=True).run()
+    assert seen == ["NORMAL", "ROT"]
+
+
+def test_an_enum_can_take_the_members_that_it_lacks():
+    class Tolerant(Enum):
+        OTHER = 1
+
+        @classmethod
+        def _missing_(cls, _value):
+            return cls.OTHER
+
+    assert as_argument(Color.BLUE, Color, Tolerant) is Tolerant.OTHER
+    with pytest.raises(InvalidCall, match="no member RED"):
+        as_argument(Color.RED, Color, Tolerant)
+    assert as_argument(Size.LARGE, Size, StrEnum("Size", "SMALL") | str) == "large"
+
+
+def test_a_validator_can_convert_the_old_type_of_a_field():
+    def as_list(item):
+        return item if isinstance(item, list) else [item]
+
+    class ByField(pydantic.BaseModel):
+        tags: list[int]
+        convert = pydantic.field_validator("tags", mode="before")(as_list)
+
+    class ByModel(pydantic.BaseModel):
+        tags: list[int]
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def convert(cls, data):
+            return {"tags": as_list(data["tags"])}
+
+    annotated = model(tags=Annotated[list[int], pydantic.BeforeValidator(as_list)])
+    plain, numbered = model(tags=int), model(tags=Level)
+    for new in ByField, ByModel, annotated:
+        assert as_argument(plain(tags=1), plain, new).tags == [1]
+        with pytest.raises(InvalidCall, match="sent as Level"):
+            as_argument(numbered(tags=Level.LOW), numbered, new)
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        (str(ID), ID),
+        (ID, str(ID)),
+        ("2030-01-02", date(2030, 1, 2)),
+        ("a/b", Path("a/b")),
+        ("12", 12),
+        ("key", pydantic.SecretStr("key")),
+        (19.9, Decimal("19.9")),
+        (Decimal("19.90"), 19.9),
+        ([1, 2], {1, 2}),
+    ],
+)
+def test_a_value_passes_a_change_that_loses_nothing(value, expected):
+    old = model(item=type(value))
+    assert as_argument(old(item=value), old, model(item=type(expected))).item == expected
+
+
 @pytest.mark.parametrize(
     ("before", "value", "after"),
     [
         (int, 1, float),
         (int, 1, int | None),
         (float, 1.0, int),
+        (bool, True, int),
+        (int, 2, Level),
+        (Level, Level.HIGH, int),
+        (Size, Size.SMALL, Any),
         (str, "small", Size),
         (Literal["small"], "small", Size),
         (Size, Size.SMALL, str),
@@ -209,6 +326,11 @@ def test_a_value_passes_a_change_that_leaves_it_equal(before, value, after):
     [
         (int, 2**60 + 1, float),
         (float, 1.5, int),
+        (str, "012", int),
+        (str, "1234", datetime),
+        (date, date(2030, 1, 2), datetime),
+        (Decimal, Decimal(1) / 3, float),
+        (list[int], [1, 1], set[int]),
         (int, 1, Old),
         (Old, Old.REMIND, int),
         (str, "huge", Size),
@@ -228,6 +350,12 @@ def test_bytes_do_not_become_their_base64_in_a_model():
     old = record(item=bytes)
     with pytest.raises(InvalidCall, match=r"Row\.item.*bytes"):
         as_argument(old(b"abc"), old, model(item=bytes))
+
+
+def test_bytes_do_not_become_their_base64_as_text():
+    old = record(item=bytes)
+    with pytest.raises(InvalidCall, match="sent as bytes"):
+        as_argument(old(b"abc"), old, record(item=str))
 
 
 def test_a_result_may_lose_a_field_but_not_to_a_new_name():
@@ -353,10 +481,9 @@ class Deploy:
             elif change == "rename":
                 after[self.name("f")] = after.pop(name)
             elif change == "retype":
-                # A number stays equal as a Decimal.
-                value = self.rng.choice(
-                    [each for each in SCALARS if each != before[name].value and each != 1234]
-                )
+                # Several types can become text or a number without a loss.
+                others = [each for each in SCALARS if not isinstance(each, str | int | Decimal)]
+                value = self.rng.choice([each for each in others if each != before[name].value])
                 after[name] = Version(type(value), value)
         before["id"] = after["id"] = Version(UUID, ID)
         after = dict(self.rng.sample(list(after.items()), len(after)))

@@ -40,8 +40,10 @@ class InvalidValue(InvalidCall):
     """A class refuses a value although it has the sender's shape, so a newer worker would not help."""
 
 
-def write_arguments(call: Call, functions: _Functions) -> Call:
+def write_arguments(call: Call, functions: _Functions, *, is_remote: bool = False) -> Call:
     """Return the call with plain JSON arguments. A sender without the task's code has no `functions`.
+
+    A remote `on_failure` has those of the failed task. They check the values, but are not its worker's annotations.
 
     Raises:
         InvalidCall: An argument would not arrive as it is.
@@ -56,9 +58,9 @@ def write_arguments(call: Call, functions: _Functions) -> Call:
             kind = kind_of(value)
             hints = _hints(functions, call, slot)
             if kind == TYPED:  # It needs conversion, and only an annotation restores it.
-                values[slot], typed[slot] = _write_typed(value, hints)
+                values[slot], typed[slot] = _write_typed(value, hints, is_remote=is_remote)
             # JSON keeps all but its class.
-            elif kind == HINTED and (shape := _hinted_shape(value, hints)):
+            elif kind == HINTED and (shape := _hinted_shape(value, hints, is_remote=is_remote)):
                 hinted[slot] = shape
         except Exception as error:
             raise InvalidCall(
@@ -113,15 +115,17 @@ def _is_plain(call: Call) -> bool:
         return False
 
 
-def _write_typed(value: Any, hints: Sequence[TypeHint]) -> tuple[Any, _ShapeJson]:
+def _write_typed(
+    value: Any, hints: Sequence[TypeHint], *, is_remote: bool
+) -> tuple[Any, _ShapeJson]:
     """Return a value's JSON and shape. The extended format is used only if the basic one does not round-trip."""
     with suppress(Exception):
-        return _write_checked(value, hints, is_extended=False)
-    return _write_checked(value, hints, is_extended=True)
+        return _write_checked(value, hints, is_remote=is_remote, is_extended=False)
+    return _write_checked(value, hints, is_remote=is_remote, is_extended=True)
 
 
 def _write_checked(
-    value: Any, hints: Sequence[TypeHint], *, is_extended: bool
+    value: Any, hints: Sequence[TypeHint], *, is_remote: bool, is_extended: bool
 ) -> tuple[Any, _ShapeJson]:
     data = write(value, is_extended=is_extended)
     if not hints:
@@ -133,10 +137,12 @@ def _write_checked(
     except Misfit:
         check_no_field_dropped(data, write_all_fields(received))  # It names the cause better.
         raise
+    if is_remote:
+        return data, inferred_shape(data, value, is_extended=is_extended)
     return data, shape_to_send(data, hints, is_extended=is_extended)
 
 
-def _hinted_shape(value: Any, hints: Sequence[TypeHint]) -> _ShapeJson | None:
+def _hinted_shape(value: Any, hints: Sequence[TypeHint], *, is_remote: bool) -> _ShapeJson | None:
     """Return the shape of a value that JSON keeps but for its class, such as a named tuple or an `IntEnum`.
 
     Returns None if the annotation cannot restore the class.
@@ -147,6 +153,8 @@ def _hinted_shape(value: Any, hints: Sequence[TypeHint]) -> _ShapeJson | None:
         received = read(json.loads(json.dumps(value)), *hints)
         if kind_of(received) != PLAIN:
             check_same(value, received)
+            if is_remote:
+                return inferred_shape(value, value, is_extended=False)
             return shape_to_send(value, hints, is_extended=False)
     return None
 

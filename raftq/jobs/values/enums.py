@@ -7,6 +7,7 @@ A `ShapeNode` describes one version of the enum; `translating.py` is the caller.
 from typing import Any
 
 from raftq.jobs.values.refusals import Misfit
+from raftq.jobs.values.remote_names import differ_only_in_names, warn_of_other_names
 from raftq.jobs.values.shapes import ShapeNode
 
 
@@ -22,6 +23,18 @@ def translate_member(data: Any, sent: ShapeNode, own: ShapeNode) -> Any:
             raise Misfit(f"{own.name} has no member {data}")
     elif not keeps_members(sent, own) or (_names(data, own) and not isinstance(data, str)):
         raise Misfit(f"the members of {own.name} have changed, and the value names none of them")
+    return data
+
+
+def translate_remote_member(data: Any, sent: ShapeNode, own: ShapeNode) -> Any:
+    """Like `translate_member`, for a sender that may have its own names. Raises: Misfit."""
+    try:
+        return translate_member(data, sent, own)
+    except Misfit:
+        has_value = own.kind == "flag" or _names(data, own)
+        if not has_value or not differ_only_in_names(sent, own):
+            raise
+    warn_of_other_names(sent.name, own.name)
     return data
 
 
@@ -44,6 +57,8 @@ def _by_name(data: Any, sent: ShapeNode, own: ShapeNode) -> Any:
         # One that is an alias here too, such as DEFAULT, may have moved to another member.
         if alias in own.members and _names(own.members[alias], own)[0] == alias:
             return own.members[alias]
+    if own.allows_extra and not _names(data, own):
+        return data  # The enum's `_missing_` says what has become of the member.
     raise Misfit(f"{own.name} has no member {name}")
 
 

@@ -102,7 +102,7 @@ class ShapeMatcher:
             return _worst(map(self.fit, data, refs))
         if isinstance(data, dict | list) and node.kind != "other":
             return _NOT
-        return _EXACTLY if _is_leaf(data, node.kind) else _LOOSELY
+        return _EXACTLY if is_form_of_leaf(data, node.kind) else _LOOSELY
 
     def _fit_object(self, data: dict[str, Any], node: ShapeNode) -> int:
         if node.kind == "dict":
@@ -132,7 +132,8 @@ def _is_choice(data: Any, node: ShapeNode) -> bool:
     return data in node.choices or data in node.members.values()
 
 
-def _is_leaf(data: Any, name: str) -> bool:
+def is_form_of_leaf(data: Any, name: str) -> bool:
+    """Whether a value of the type with this name could have been written as this JSON."""
     if name in PLAIN_LEAVES or not isinstance(data, str):
         return type(data).__name__ == name or (type(data) is int and name == "float")
     cls = LEAF_CLASSES.get(name, object)

@@ -15,6 +15,8 @@ from uuid import UUID
 from raftq.jobs.values.kinds import JSON_SCALARS, cached_by_class, is_model, is_path_or_url
 
 _EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, int, float)
+_SERIALIZERS: Final = frozenset({"PlainSerializer", "WrapSerializer", "Json"})
+_CONVERTERS: Final = frozenset({"BeforeValidator", "PlainValidator", "WrapValidator"})
 _BOUNDS: Final = (
     "gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "max_digits", "decimal_places",
 )  # fmt: skip
@@ -95,8 +97,27 @@ def serialized_fields(cls: Any) -> frozenset[str]:
         name
         for name, field in declared_fields(cls).items()
         if not field.exclude
-        and (covers_all or name in named or _has_serializer([field.annotation, *field.metadata]))
+        and (
+            covers_all
+            or name in named
+            or _has_any([field.annotation, *field.metadata], _SERIALIZERS)
+        )
     )
+
+
+def converted_fields(cls: Any) -> list[str]:
+    """The fields whose JSON goes to the application's own validators first."""
+    decorators = cls.__pydantic_decorators__
+    early = [each for each in decorators.field_validators.values() if each.info.mode != "after"]
+    named = {name for each in early for name in each.info.fields}
+    covers_all = "*" in named or any(
+        each.info.mode != "after" for each in decorators.model_validators.values()
+    )
+    return [
+        name
+        for name, field in declared_fields(cls).items()
+        if covers_all or name in named or _has_any([field.annotation, *field.metadata], _CONVERTERS)
+    ]
 
 
 @cached_by_class
@@ -106,10 +127,9 @@ def withheld_fields(cls: Any) -> frozenset[str]:
     return frozenset([*excluded, *cls.__private_attributes__])
 
 
-def _has_serializer(annotations: list[Any]) -> bool:
+def _has_any(annotations: list[Any], class_names: frozenset[str]) -> bool:
     return any(
-        type(each).__name__ in {"PlainSerializer", "WrapSerializer", "Json"}
-        or _has_serializer(list(get_args(each)))
+        type(each).__name__ in class_names or _has_any(list(get_args(each)), class_names)
         for each in annotations
     )
 

@@ -7,11 +7,11 @@ To keep messages small, a large shape is pruned of the fields and enum members t
 import json
 import re
 from collections.abc import Iterable, Sequence
-from enum import Enum, Flag
+from enum import Enum
 from functools import lru_cache, reduce
 from operator import or_
 from types import GenericAlias
-from typing import Any, Final, Literal
+from typing import Any, Final, TypedDict
 
 import msgspec
 from msgspec.structs import replace
@@ -32,11 +32,19 @@ _WHOLE_BYTES_MAX: Final = 512
 """A shape up to this size is not worth the search for what is unused."""
 _NEGLIGIBLE_SHARE: Final = 0.01
 """A shape that adds no more than this fraction to its value's size is not pruned either."""
+_PLACES_MAX: Final = 64
+"""An inferred shape describes a larger dict or list by one union of all its items' types."""
+_COLLECTIONS: Final = (dict, list, tuple, set, frozenset)
 _WORD: Final = re.compile(r"\w+")
 
 
-def shape_to_send(data: Any, hints: Sequence[TypeHint], *, is_extended: bool) -> dict[str, Any]:
-    """The shape of the annotations by which `data` was written, as JSON."""
+def shape_to_send(
+    data: Any, hints: Sequence[TypeHint], *, is_extended: bool, keeps_numbering: bool = False
+) -> dict[str, Any]:
+    """The shape of the annotations by which `data` was written, as JSON.
+
+    With `keeps_numbering`, numbered enums keep their unused members, which `remote_names.py` compares.
+    """
     local = local_shape(hints, is_extended=is_extended)
     # A serializer may write a member or a field in a way that the search would miss.
     if local.size_bytes <= _WHOLE_BYTES_MAX or local.has_serializers:
@@ -44,13 +52,15 @@ def shape_to_send(data: Any, hints: Sequence[TypeHint], *, is_extended: bool) ->
     text = json.dumps([data, [node.defaults for node in local.shape.nodes]])
     if local.size_bytes <= len(text) * _NEGLIGIBLE_SHARE:
         return local.as_json
-    return _pruned(local, _vocabulary(local).intersection(_WORD.findall(text)))
+    words = _vocabulary(local).intersection(_WORD.findall(text))
+    return _pruned(local, words, keeps_numbering=keeps_numbering)
 
 
 def inferred_shape(data: Any, value: Any, *, is_extended: bool) -> dict[str, Any]:
     """The shape of a value whose sender has no annotation for it."""
     hint = TypeHint(_annotation_of([value]))
-    return shape_to_send(data, [hint], is_extended=is_extended) | {"is_inferred": True}
+    shape = shape_to_send(data, [hint], is_extended=is_extended, keeps_numbering=True)
+    return shape | {"is_inferred": True}
 
 
 def _annotation_of(values: Iterable[Any]) -> Any:
@@ -64,19 +74,57 @@ def _annotation_of(values: Iterable[Any]) -> Any:
 
 
 def _annotation_of_instances(cls: type, instances: list[Any]) -> Any:
-    if issubclass(cls, Enum) and not issubclass(cls, Flag):
-        # Naming only the members in use tells them from the equal numbers of other enums.
-        used = set(instances)
-        if used <= set(cls):
-            return Literal[tuple(member for member in cls if member in used)]
     has_own_shape = is_record(cls) or issubclass(cls, Enum) or hasattr(cls, "_fields")
-    if has_own_shape or not issubclass(cls, dict | list | tuple | set | frozenset):
+    if has_own_shape or not issubclass(cls, _COLLECTIONS):
         return cls
+    if _has_names(instances) and (by_place := _annotation_by_place(cls, instances)) is not None:
+        return by_place
     items = _annotation_of(item for each in instances for item in each)
     if issubclass(cls, dict):
         values = _annotation_of(item for each in instances for item in each.values())
         return GenericAlias(dict, (items, values))
     return GenericAlias(set if issubclass(cls, set | frozenset) else list, items)
+
+
+def _has_names(value: Any) -> bool:
+    """Whether the value is or contains a member of an enum or a named tuple."""
+    if isinstance(value, Enum) or hasattr(type(value), "_fields"):
+        return True
+    if isinstance(value, dict) and any(map(_has_names, value.values())):
+        return True
+    return isinstance(value, _COLLECTIONS) and any(map(_has_names, value))
+
+
+def _annotation_by_place(cls: type, instances: list[Any]) -> Any:
+    """Return an annotation with a type for each key or position, or None if one type has to do for all.
+
+    Under one union, a plain 1 would pass for the member with that number beside it, and be translated like it.
+    """
+    columns: dict[Any, list[Any]] = {}
+    for each in instances:
+        for place, item in each.items() if isinstance(each, dict) else enumerate(each):
+            columns.setdefault(place, []).append(item)
+    if issubclass(cls, dict):
+        has_places = all(type(key) is str for key in columns)
+    else:
+        has_places = issubclass(cls, list | tuple) and len(set(map(len, instances))) == 1
+    if not has_places or len(columns) > _PLACES_MAX:
+        return None
+    annotations = tuple(map(_annotation_of, columns.values()))
+    is_uniform = len(set(annotations)) == 1
+    if not issubclass(cls, dict):
+        return (
+            GenericAlias(list, annotations[0]) if is_uniform else GenericAlias(tuple, annotations)
+        )
+    if is_uniform:
+        return GenericAlias(dict, (str, annotations[0]))
+    return _typed_dict(tuple(columns), annotations)
+
+
+@lru_cache(1024)
+def _typed_dict(keys: tuple[str, ...], annotations: tuple[Any, ...]) -> Any:
+    create: Any = TypedDict
+    return create("", dict(zip(keys, annotations, strict=True)))
 
 
 def _words(data: Any) -> frozenset[str]:
@@ -92,9 +140,16 @@ def _vocabulary(local: LocalShape) -> frozenset[str]:
 
 
 @lru_cache(1024)
-def _pruned(local: LocalShape, words: frozenset[str]) -> dict[str, Any]:
-    nodes = [_pruned_node(node, words) for node in local.shape.nodes]
+def _pruned(local: LocalShape, words: frozenset[str], *, keeps_numbering: bool) -> dict[str, Any]:
+    nodes = [
+        node if keeps_numbering and _is_numbered(node) else _pruned_node(node, words)
+        for node in local.shape.nodes
+    ]
     return dict(msgspec.to_builtins(_without_unreachable(replace(local.shape, nodes=nodes))))
+
+
+def _is_numbered(node: ShapeNode) -> bool:
+    return not all(isinstance(data, str) for data in node.members.values())
 
 
 def _pruned_node(node: ShapeNode, words: frozenset[str]) -> ShapeNode:

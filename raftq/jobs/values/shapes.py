@@ -72,6 +72,9 @@ class ShapeNode(msgspec.Struct, frozen=True, omit_defaults=True):
     defaults: dict[str, Any] = {}
     """The JSON of the fields that the extended format may leave out."""
     allows_extra: bool = False
+    """Whether a model takes undeclared fields, or an enum has a `_missing_` for undeclared values."""
+    is_int: bool = False
+    """Whether an enum's members are equal to their numbers."""
 
     @property
     def refs(self) -> list[Ref]:
@@ -118,6 +121,8 @@ class LocalShape:
     def __init__(self, hints: abc.Sequence[TypeHint], *, is_extended: bool) -> None:
         self.member_hints: dict[tuple[Ref, Ref], TypeHint] = {}
         """By a union and its member, the annotation that reads the member."""
+        self.converted_fields: set[tuple[str, str]] = set()
+        """The class name and JSON key of each field that the application's validators see before its type does."""
         self.has_serializers = False
         self.is_complete = True
         self._is_extended = is_extended
@@ -208,6 +213,8 @@ class LocalShape:
             if not field.exclude:
                 hint = TypeHint(field.annotation, cls)
                 fields[model_classes.json_key(cls, name)] = self._add(hint, is_in_model=True)
+        for name in model_classes.converted_fields(cls):
+            self.converted_fields.add((cls.__name__, model_classes.json_key(cls, name)))
         self.has_serializers |= bool(model_classes.serialized_fields(cls))
         if cls.__pydantic_root_model__:
             return ShapeNode("RootModel", cls.__name__, list(fields.values()))
@@ -287,8 +294,14 @@ def _literal(choices: tuple[Any, ...]) -> ShapeNode:
 def _enum(cls: type[Enum], allowed: abc.Iterable[Enum]) -> ShapeNode:
     names = {member.name for member in allowed}
     members = {name: member for name, member in cls.__members__.items() if member.name in names}
+    is_flag = issubclass(cls, Flag)
+    has_fallback = any("_missing_" in vars(base) for base in cls.__mro__ if base is not Enum)
     return ShapeNode(
-        "flag" if issubclass(cls, Flag) else "enum", cls.__name__, members=_written(members)
+        "flag" if is_flag else "enum",
+        cls.__name__,
+        members=_written(members),
+        allows_extra=has_fallback and not is_flag,
+        is_int=issubclass(cls, int),
     )
 
 

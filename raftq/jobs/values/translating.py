@@ -5,29 +5,30 @@ The result means the same under the reader's types, or else the value is refused
 
 Rules:
 1. Members of enums, fields and the classes of a union are matched by name, never by number or position.
-2. A part whose type has changed passes only if it stays equal, as an `int` does for a `float`. Otherwise
-   bytes would arrive as their base64, or a number as some member of an enum.
+2. A part whose type has changed passes only if it keeps its meaning (`retyping.py`), or is a plain value that the
+   application's own validator converts. Otherwise bytes would arrive as their base64.
 3. A field that the reader lacks is refused. A result may lose it, unless it looks renamed.
 4. A sender that only names the task (a remote task) has never seen the annotation, so its types are no promise.
-   Rule 2 does not apply.
+   Rule 2 does not apply, and `remote_names.py` has an exception to rule 1.
 """
 
-import sys
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from itertools import chain, repeat
 from typing import Any
 
 from raftq.jobs.values.comparing import check_no_field_dropped
-from raftq.jobs.values.enums import keeps_members, translate_member
+from raftq.jobs.values.enums import keeps_members, translate_member, translate_remote_member
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.kinds import JSON_SCALARS
 from raftq.jobs.values.markers import ChosenUnionMember, FieldsByName, ParsedKey
-from raftq.jobs.values.matching import PLAIN_KINDS, PLAIN_LEAVES, ShapeMatcher, item_refs
+from raftq.jobs.values.matching import PLAIN_KINDS, ShapeMatcher, item_refs
 from raftq.jobs.values.models import UNSET_KEY
 from raftq.jobs.values.positions import MODELS, JsonPosition, UnsetFields
 from raftq.jobs.values.reading import read_translated
 from raftq.jobs.values.refusals import Misfit
+from raftq.jobs.values.remote_names import common_names, differ_only_in_names, warn_of_other_names
+from raftq.jobs.values.retyping import is_plain_value, retyped
 from raftq.jobs.values.shapes import (
     ARRAYS,
     ENUMS,
@@ -84,6 +85,7 @@ class _Translation:
         self._sent = sent
         self._own = own.shape
         self._member_hints = own.member_hints
+        self._converted_fields = own.converted_fields
         self._is_result = is_result
         self._sent_matcher = ShapeMatcher(sent)
         self._own_matcher = ShapeMatcher(own.shape)
@@ -187,20 +189,26 @@ class _Translation:
             raise Misfit(f"it was sent as {node.label}, and is now {_label(self._own, own)}")
         labels = _labels_in(self._sent, member)
 
-        def likeness(option: Ref) -> tuple[bool, bool, int]:
+        def likeness(option: Ref) -> tuple[bool, bool, int, int]:
             has_same_kind = self._own.node(option).kind == node.kind
             return (
                 _labels_in(self._own, option) == labels,
                 has_same_kind,
+                len(common_names(node, self._own.node(option))),
                 self._own_matcher.fit(data, option),
             )
 
         ranked = sorted(namesakes or others, key=likeness, reverse=True)
-        has_same_types, has_same_kind, _ = likeness(ranked[0])
+        has_same_types, has_same_kind, *_ = likeness(ranked[0])
         if has_same_types and not node.name and node.kind != "Literal":
             return ranked[:1]
         if has_same_kind and node.name:
-            return [each for each in ranked if self._own.node(each).name]
+            ranked = [each for each in ranked if self._own.node(each).name]
+        if node.kind in ENUMS and isinstance(data, str):
+            # `Status | str` is how a reader accepts the members that it does not know.
+            ranked += [each for each in options if each == "str"]
+        elif node.is_int and self._sent.is_inferred:
+            ranked += [each for each in options if each == "int"]
         return ranked
 
     def _into_union(
@@ -225,7 +233,8 @@ class _Translation:
         if own.kind == UNTYPED and (self._is_result or sent.kind == UNTYPED):
             return self._with_defaults(data, sent_ref) if self._sent.is_extended else data
         if sent.kind in ENUMS and own.kind in ENUMS:
-            return translate_member(data, sent, own)
+            translate = translate_remote_member if self._sent.is_inferred else translate_member
+            return translate(data, sent, own)
         if "RootModel" in (sent.kind, own.kind):
             return self._with_unset(self._root, data, sent_ref, own_ref, position)
         if isinstance(data, dict) and _are_both(OBJECTS, sent, own):
@@ -284,7 +293,7 @@ class _Translation:
         return self.translate(data, sent_root, own_root, position.at("root"))
 
     def _retyped(self, data: Any, sent: ShapeNode, own: ShapeNode, position: JsonPosition) -> Any:
-        """Pass a value whose type has changed if it stays equal (rule 2). Raises: Misfit otherwise."""
+        """Pass a value whose type has changed if it keeps its meaning (rule 2). Raises: Misfit otherwise."""
         if self._sent.is_inferred:
             return data
         if (
@@ -297,17 +306,7 @@ class _Translation:
         # UNREAD is a type that only the extended format converts, in a value that was sent without it.
         if sent.kind == UNREAD and own.kind in {"PurePath", "URL", "datetime", "date"}:
             return data if position.is_in_own_model else ChosenUnionMember(data, (ANY,))
-        if sent.kind in PLAIN_LEAVES and own.kind == UNTYPED:
-            return data
-        is_text_member = isinstance(data, str) and data in sent.members.values()
-        if sent.kind in PLAIN_LEAVES or is_text_member:
-            if _stays_equal(data, own):
-                return data
-            if own.kind == "int" and isinstance(data, float) and data.is_integer():
-                return int(data)
-            if own.kind == "Literal":
-                raise Misfit("the Literal has no such value")
-        raise Misfit(f"it was sent as {sent.label}, and is now {own.label}")
+        return retyped(data, sent, own, is_in_model=position.is_in_own_model)
 
     def _opaque(self, data: Any, sent: Ref, own: Ref) -> Any:
         """Pass JSON that a serializer has written in its own way, if the types in it are as they were."""
@@ -327,8 +326,11 @@ class _Translation:
         self, data: list[Any], sent: ShapeNode, own: ShapeNode, position: JsonPosition
     ) -> Any:
         if sent.kind == own.kind == "NamedTuple":
-            return self._named_tuple(data, sent, own, position)
-        if own.kind == "set" and sent.kind != "set":
+            has_other_names = self._sent.is_inferred and sent.fields.keys() - own.fields.keys()
+            if not has_other_names or not differ_only_in_names(sent, own):
+                return self._named_tuple(data, sent, own, position)
+            warn_of_other_names(sent.name, own.name)
+        if own.kind == "set" and sent.kind != "set" and len(set(map(repr, data))) < len(data):
             self._retyped(data, sent, own, position)
         sent_refs, own_refs = item_refs(sent, len(data)), item_refs(own, len(data))
         if min(len(sent_refs), len(own_refs)) < len(data):
@@ -372,7 +374,7 @@ class _Translation:
 
     def _has_field(self, name: str, sent: ShapeNode, own: ShapeNode) -> bool:
         """Return whether the reader takes this field, or False if it may drop it. Raises: Misfit (rule 3)."""
-        if name in own.fields:
+        if name in own.fields or (self._sent.is_inferred and not _is_closed(own)):
             return True
         looks_renamed = name in sent.fields and bool(own.fields.keys() - sent.fields.keys())
         if looks_renamed or (_is_closed(own) and not self._is_result):
@@ -387,6 +389,11 @@ class _Translation:
         except _FieldMisfit:
             raise
         except Misfit as misfit:
+            is_converted = (own.name, name) in self._converted_fields
+            sent_type = self._sent.node(_field_ref(sent, name))
+            # A member's number may stand for another member by now.
+            if is_converted and is_plain_value(item, sent_type) and not sent_type.is_int:
+                return item
             raise _FieldMisfit(f"{own.name or sent.name}.{name}: {misfit}") from None
 
     def _dict(
@@ -411,19 +418,10 @@ class _Translation:
         return entries
 
 
-def _stays_equal(data: Any, own: ShapeNode) -> bool:
-    """Whether this type holds the plain value. Text says which member of an enum it is, and a number does not."""
-    if own.kind == "enum":
-        return isinstance(data, str) and data in own.members.values()
-    if type(data) is int and own.kind in {"float", "Decimal"}:
-        return own.kind == "Decimal" or abs(data) <= 2**sys.float_info.mant_dig
-    return (type(data) in JSON_SCALARS and own.kind == type(data).__name__) or data in own.choices
-
-
 def _are_both(kinds: frozenset[str], sent: ShapeNode, own: ShapeNode) -> bool:
     """Whether both types are of these kinds. `Any` stands for a plain one."""
     if own.kind == UNTYPED:
-        return sent.kind in kinds & PLAIN_KINDS
+        return sent.kind in kinds & (PLAIN_KINDS | {"NamedTuple"})
     return own.kind in kinds and (sent.kind in kinds or sent.kind == UNTYPED)
 
 
