@@ -6,9 +6,11 @@ members' names. `cluster.py` then sends the call again with another id.
 """
 
 import hashlib
+import json
+import re
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -17,17 +19,65 @@ from raftq.calls.format import Call, MalformedTask, decode, encode
 from raftq.client.client import BaseClient
 from raftq.client.stored import StoredBodies
 from raftq.errors import AccessDenied, InvalidArgument, InvalidCall, RaftqError
+from raftq.jobs.core.binding import candidate_values
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.settings import Settings
-from raftq.jobs.definitions import TaskRegistry
+from raftq.jobs.core.template_fields import arguments_in
+from raftq.jobs.definitions import TaskDefinition, TaskRegistry
 from raftq.jobs.unique import SentCall
 from raftq.jobs.values.shapes import Shape
+
+_HIDING_NUMBERS: Final = frozenset({"flag", "model", "RootModel"})
+"""The JSON of these types may lack a member's number: flags are added up, and a model can have serializers."""
 
 
 def numbered_members(call: Call) -> dict[tuple[str, int], str]:
     """Return the names of the members in the call's types, by their enum and their number."""
+    return _members_in(_shapes_of(call))
+
+
+def _shapes_of(call: Call) -> list[Shape]:
+    return msgspec.convert(call.shapes or [], list[Shape])
+
+
+def _members_in_id(call: Call, task: TaskDefinition) -> dict[tuple[str, int], str]:
+    """Return those of the call's `numbered_members` that may be part of its dedup id."""
+    shapes = _shapes_in_id(call, task)
+    members = _members_in(shapes)
+    if any(node.kind in _HIDING_NUMBERS for shape in shapes for node in shape.nodes):
+        return members
+    words = set(re.findall(r"-?\w+", json.dumps([call.args, call.kwargs])))
+    return {
+        (enum, number): name
+        for (enum, number), name in members.items()
+        if json.dumps(number) in words
+    }
+
+
+def _shapes_in_id(call: Call, task: TaskDefinition) -> list[Shape]:
+    """Return the shapes of the arguments that the task's `dedup_id` names, or of all if that is unclear."""
+    shapes = _shapes_of(call)
+    template = task.options.dedup_id
+    if callable(template):
+        return shapes
+    slots = [*(call.typed_arguments or ()), *(call.hinted_arguments or ())]
+    by_slot = dict(zip(slots, shapes, strict=False))
+    args = [by_slot.get(position) for position in range(len(call.args))]
+    kwargs = {keyword: by_slot.get(keyword) for keyword in call.kwargs}
+    names = arguments_in(template, "dedup_id")
+    try:
+        candidates = candidate_values(task.function, names, args, kwargs, takes_context=False)
+    except (TypeError, ValueError):
+        return shapes
+    named = [value for values in candidates for value in values.values()]
+    if any(isinstance(value, tuple | dict) for value in named):  # It names `*args` or `**kwargs`.
+        return shapes
+    return [value for value in named if isinstance(value, Shape)]
+
+
+def _members_in(shapes: Sequence[Shape]) -> dict[tuple[str, int], str]:
     names: dict[tuple[str, int], str] = {}
-    for shape in msgspec.convert(call.shapes or [], list[Shape]):
+    for shape in shapes:
         for node in shape.nodes:
             for name, value in node.members.items():
                 if isinstance(value, int):
@@ -73,7 +123,10 @@ class OriginalCalls:
     async def differ_from(self, sent: SentCall) -> bool:
         """Whether this duplicate is a false one. Raises: RaftqError."""
         queue = self._settings.queue(sent.outgoing.queue_name)
-        if queue in self._forbidden:
+        call = sent.outgoing.call
+        task = self._tasks.sender_of(sent.outgoing.queue_name, call.task)
+        # An enum that is not part of the id must not make a true duplicate run again.
+        if queue in self._forbidden or not _members_in_id(call, task):
             return False
         source = queue, sent.receipt.partition
         if source not in self._bodies:
@@ -85,7 +138,7 @@ class OriginalCalls:
             return False
         if body is not None:
             with suppress(MalformedTask):
-                return is_false_duplicate(sent.outgoing.call, decode(body), self._tasks)
+                return _is_false_duplicate(call, decode(body), task, self._tasks)
         return False
 
     async def false_duplicates(
@@ -111,12 +164,13 @@ class OriginalCalls:
         return sorted(found), {}
 
 
-def is_false_duplicate(call: Call, original: Call, tasks: TaskRegistry) -> bool:
+def _is_false_duplicate(
+    call: Call, original: Call, task: TaskDefinition, tasks: TaskRegistry
+) -> bool:
     """Whether the original may get another id from the code that has made the call."""
-    if not _is_renumbered(numbered_members(original), numbered_members(call)):
+    if not _is_renumbered(_members_in_id(original, task), _members_in_id(call, task)):
         return False
-    task = tasks.get(original.task)
-    if task is not None:
+    if not task.is_remote:
         with suppress(InvalidArgument, InvalidCall):
             meant = tasks.read(original)
             return task.dedup_id(meant.args, meant.kwargs) != call.dedup_id

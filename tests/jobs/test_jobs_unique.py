@@ -160,9 +160,10 @@ def test_a_member_that_takes_over_a_number_is_no_duplicate(create, option, is_ba
     assert list(map(ids.index, ids)) == [0, 0, 2, 2]
 
 
-def test_a_member_that_keeps_its_number_keeps_its_id(create):
-    first = enqueue_typed(create(), OldAction.CREATE, dedup_id="{value}")
-    assert enqueue_typed(create(), NewAction.CREATE, dedup_id="{value}") == first
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_a_member_that_keeps_its_number_keeps_its_id(create, is_remote):
+    first = enqueue_typed(create(), OldAction.CREATE, dedup_id="{0}", is_remote=is_remote)
+    assert enqueue_typed(create(), NewAction.CREATE, dedup_id="{0}", is_remote=is_remote) == first
 
 
 def test_a_number_is_also_taken_over_in_a_renamed_enum(create):
@@ -314,3 +315,18 @@ def test_unique_does_all_that_a_twin_without_it_does(tmp_path, seed, key, has_ri
             assert run.number >= last_of_key.get(own_key, 0), call
             last_of_key[own_key] = run.number
     assert len(set(unique.ids)) < len(calls)
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_a_changed_enum_outside_the_dedup_id_repeats_no_job(create, is_remote):
+    def enqueue(method):
+        def charge(order, paid_by: method):
+            pass
+
+        jobs = create()
+        if is_remote:
+            return jobs.remote("charge", dedup_id="{0}").enqueue(7, method(1))
+        return jobs.task(name="charge", dedup_id="{order}")(charge).enqueue(7, method(1))
+
+    first = enqueue(enum.IntEnum("Method", "CARD BANK"))
+    assert enqueue(enum.IntEnum("Method", "CREDIT_CARD BANK")).id == first.id
