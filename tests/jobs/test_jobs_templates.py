@@ -379,6 +379,19 @@ def test_none_is_no_id_but_is_a_key(option, template, count, warnings, caplog):
     assert len(caplog.messages) == warnings
 
 
+@pytest.mark.parametrize(
+    ("options", "count"),
+    [({"unique": "{team}"}, 1), ({"dedup_id": "digest-{team}"}, 1), ({"dedup_id": "{team}"}, 2)],
+)
+def test_none_is_a_value_in_a_call_that_passes_nothing_else(options, count):
+    jobs = Jobs()
+    task = jobs.task(name="digest", **options)(lambda team=None: None)
+    with jobs.testing() as recorded:
+        task.enqueue()
+        task.enqueue(None)
+    assert len(recorded.calls) == count
+
+
 def test_a_missing_id_is_not_replaced_by_another_candidate():
     task = declaration(
         composed(lambda tenant, user, request_id=None: None), dedup_id="{request_id}"

@@ -173,11 +173,12 @@ class DeclaredTask:
             if self._is_missing(template, name, values):
                 return None
             return self._format("{}", [sorted(values.items())], {}, arguments)
+        means_none = _is_none_a_value(template, name, arguments)
         texts = []
         errors = []
         for values in candidates:
             try:
-                if self._is_missing(template, name, values):
+                if not means_none and self._is_missing(template, name, values):
                     return None
                 texts.append(self._format(template, numbered_values(values), values, arguments))
             except _TEMPLATE_ERRORS as error:
@@ -226,6 +227,16 @@ class DeclaredTask:
 
     def _signature(self) -> Signature:
         return _signature_of_calls(self.function, self.takes_context)
+
+
+def _is_none_a_value(template: str, name: str, arguments: Sequence[Any]) -> bool:
+    """Whether None in an id says what the call is about, as in `digest(team=None)` for all teams.
+
+    It does if the call passes nothing else, so that only equal calls share the id. But a `dedup_id` that is just
+    one field is an idempotency key, and equal calls without one must all run.
+    """
+    passes_only_none = all(argument is None for argument in arguments)
+    return passes_only_none and not (name == "dedup_id" and is_single_field(template))
 
 
 def key_bytes(value: object, name: str) -> bytes | None:
