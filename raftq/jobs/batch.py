@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, ParamSpec, Self
 
 from raftq.client.options import shown
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.job import Job, JobBackend, JobTracker
@@ -33,6 +33,7 @@ class Batch:
         self._calls: list[OutgoingCall] = []
         self._is_open = False
         self._is_used = False
+        self._refusal: MessageTooLarge | None = None
 
     def add(
         self, task: Task[Arguments, Any], /, *args: Arguments.args, **kwargs: Arguments.kwargs
@@ -58,7 +59,11 @@ class Batch:
                 f"a batch takes a task of its own `Jobs`, and then the arguments, not {shown(task)}"
             )
         outgoing = task._outgoing(args, kwargs)  # noqa: SLF001
-        self._backend().check_size(outgoing)
+        try:
+            self._backend().check_size(outgoing)
+        except MessageTooLarge as error:
+            self._refusal = error
+            raise
         self._calls.append(outgoing)
 
     def __enter__(self) -> Self:
@@ -67,8 +72,10 @@ class Batch:
         self._is_open = self._is_used = True
         return self
 
-    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        calls = self._close()
+    def __exit__(
+        self, error_type: type[BaseException] | None, error: object = None, *_: object
+    ) -> None:
+        calls = self._close(error)
         if calls and error_type is None:
             backend = self._backend()
             self._finish(calls, backend.run(backend.send_many(calls)), backend)
@@ -76,15 +83,20 @@ class Batch:
     async def __aenter__(self) -> Self:
         return self.__enter__()
 
-    async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        calls = self._close()
+    async def __aexit__(
+        self, error_type: type[BaseException] | None, error: object = None, *_: object
+    ) -> None:
+        calls = self._close(error)
         if calls and error_type is None:
             backend = self._backend()
             self._finish(calls, await backend.run_async(backend.send_many(calls)), backend)
 
-    def _close(self) -> list[OutgoingCall]:
+    def _close(self, error: object) -> list[OutgoingCall]:
         self._is_open = False
         calls, self._calls = self._calls, []
+        if self._refusal is not None and error is self._refusal:
+            # An empty `failed` would tell the application that every call is stored.
+            self._refusal.failed = tuple(range(len(calls) + 1))
         return calls
 
     def _finish(

@@ -126,6 +126,13 @@ def test_add_refuses_exactly_the_calls_that_are_too_large(app, options):
         task.enqueue("x" * length)
 
 
+def test_a_refusal_that_ends_the_block_names_every_added_call_as_failed(app):
+    task = app.declare("task")
+    with pytest.raises(MessageTooLarge) as raised:
+        add_all(app.jobs.batch(), [(task, "a"), (task, "b"), (task, "x" * 3000)])
+    assert raised.value.failed == (0, 1, 2)
+
+
 def test_add_follows_a_limit_that_was_raised(create, client, prefix):
     jobs = create(queue_options={"max_message_bytes": 2000})
     task = jobs.remote("task")
