@@ -370,7 +370,8 @@ class Jobs:
         connection = {
             name: worker_options.pop(name) for name in _CONNECTION & worker_options.keys()
         }
-        settings = self._settings_with(connection)
+        # A worker may be built at import, before `RAFTQ_URL` is set. It needs a URL only to run.
+        settings = self._settings_with(connection, needs_url=False)
         more_schedules = worker_options.pop("schedules", ())
         backend = None if connection else self._backend
         return Worker(
@@ -526,7 +527,7 @@ class Jobs:
             connection = self._connection = _Connection(backend, variables)
         return connection.backend
 
-    def _settings_with(self, client_options: dict[str, Any]) -> Settings:
+    def _settings_with(self, client_options: dict[str, Any], *, needs_url: bool = True) -> Settings:
         """Return the settings with these client options, completed from the environment.
 
         Senders read the same encryption keys as workers. Otherwise a sender could create an unencrypted queue.
@@ -535,7 +536,11 @@ class Jobs:
         if given.get("encryption_keys") is None:
             given["encryption_keys"] = read_keys(os.environ.get(KEYS_VARIABLE, ""))
         if given["url"] is None and URL_VARIABLE not in os.environ:
-            given["url"] = dev_cluster_url()
+            try:
+                given["url"] = dev_cluster_url()
+            except InvalidArgument:
+                if needs_url:
+                    raise
         return Settings.read(given)
 
 

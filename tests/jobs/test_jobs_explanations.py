@@ -130,6 +130,17 @@ def test_raftq_dev_is_not_suggested_for_another_machine():
     assert notice.advice == ""
 
 
+def test_a_worker_needs_its_url_only_to_run(cluster, prefix, monkeypatch):
+    jobs = Jobs(queue_prefix=prefix)
+    task = jobs.task(name="any")(lambda: None)
+    worker = jobs.worker(burst=True)
+    monkeypatch.setenv("RAFTQ_URL", cluster.url)
+    job = task.enqueue()
+    worker.run()
+    assert job.status().state == "acked"
+    jobs.close()
+
+
 def test_without_a_url_it_finds_the_dev_cluster(cluster, prefix, closed_port, monkeypatch, caplog):
     jobs = Jobs(queue_prefix=prefix)
     addresses = [Address(*closed_port.getsockname())]
