@@ -106,6 +106,22 @@ def test_a_worker_warns_of_a_key_as_the_check_does(
         assert "two workers" not in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("function", "problems"),
+    [
+        (lambda target, source: None, ["arguments"]),
+        (lambda source, memo="", target="": None, ["arguments"]),
+        (lambda payer, payee, memo="": None, []),
+        (with_session(lambda session, source, target: None), []),
+    ],
+)
+def test_an_argument_that_would_reach_another_parameter_is_a_problem(create, function, problems):
+    declare(create(), function=lambda source, target: None).enqueue("ada", "bob")
+    jobs = create()
+    declare(jobs, function=function)
+    assert names(jobs.check()) == problems
+
+
 def test_the_check_names_just_the_tasks_whose_jobs_a_worker_fails(create):
     draw = random.Random(1)
     jobs = create(unknown_task_timeout=0, queue_options={"delivery_limit": 1, "partitions": 3})

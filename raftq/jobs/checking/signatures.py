@@ -28,7 +28,28 @@ def signature_misfit(task: DeclaredTask, call: Call) -> Incompatibility | None:
     if reason := misfit_before_call(task, call, may_lack_arguments=False):
         return changed_arguments(reason)
     positional = len(call.args) + task.takes_context
-    return _misfit_inside(task.function, positional, tuple(call.kwargs))
+    misfit = _misfit_inside(task.function, positional, tuple(call.kwargs))
+    return misfit or _moved_parameter(task, call)
+
+
+def _moved_parameter(task: DeclaredTask, call: Call) -> Incompatibility | None:
+    """Find a positional argument that would reach another parameter, although the task still has its own.
+
+    Such a job does not fail: it runs with wrong values. A parameter that was only renamed does no harm.
+    """
+    if not isinstance(call.argument_names, list):
+        return None
+    for meant, reached in zip(call.argument_names, task.argument_names(call), strict=False):
+        if meant != reached and meant in _parameter_names(task.function):
+            reason = f"the argument for {meant!r} would reach the parameter {reached!r}"
+            remedy = "Keep the order of the parameters until those jobs have run, and add new ones at the end"
+            return Incompatibility("problem", "arguments", reason, remedy)
+    return None
+
+
+@lru_cache(1024)
+def _parameter_names(function: Callable[..., Any]) -> list[str]:
+    return list(signature_of(function, follow_wrapped=True).parameters)
 
 
 @lru_cache(1024)
