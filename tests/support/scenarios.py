@@ -37,10 +37,7 @@ def _subjects(case):
 
 
 def _names(value):
-    if type(value) in (int, float, range):
-        return []
-    if isinstance(value, dict):
-        return _names(list(value.items()))
-    if isinstance(value, list | tuple):
-        return [name for part in value for name in _names(part)]
-    return [value if isinstance(value, str) else id(value)]
+    """Look only one level into a collection, because tests of bad input have circular ones."""
+    parts = value if isinstance(value, list | tuple) else [value]
+    named_parts = [part for part in parts if type(part) not in (int, float, range)]
+    return [part if isinstance(part, str) else id(part) for part in named_parts]
