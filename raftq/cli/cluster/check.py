@@ -1,7 +1,6 @@
 """`raftq cluster check`, which says what a cluster would survive, and prints its risks."""
 
 import asyncio
-import os
 from collections.abc import Collection
 from typing import Annotated, Final
 
@@ -10,16 +9,14 @@ import typer
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
-    DEFAULT_URL,
     DURATION,
     JsonOption,
     ServerOptions,
     choice,
-    given_files,
 )
 from raftq.cli.framework.output import print_json, print_text
+from raftq.cli.framework.suggestions import connection_options
 from raftq.client.client import AsyncClient
-from raftq.client.transport.url import parse_url
 from raftq.fitness.assess import RULES, assess
 from raftq.fitness.gather import gather
 from raftq.fitness.remedies import Remedies
@@ -41,7 +38,6 @@ WaitOption = Annotated[
 
 
 def check(
-    context: typer.Context,
     ignore: IgnoreOption = None,
     wait: WaitOption = 0.0,
     servers: ServerOptions = DEFAULT_SERVERS,
@@ -60,7 +56,7 @@ def check(
     """
     if wait < 0:
         raise typer.BadParameter("--wait cannot be negative")
-    remedies = Remedies((*_url_option(servers.url), *given_files(context)))
+    remedies = Remedies(tuple(connection_options(servers.url)))
     report = with_client(servers, lambda client: _until_clean(client, remedies, ignore or (), wait))
     if as_json:
         print_json(report.as_json())
@@ -81,18 +77,6 @@ async def _until_clean(
         if not report.risks or loop.time() >= deadline:
             return report
         await asyncio.sleep(_POLL_SECONDS)
-
-
-def _url_option(url: str) -> list[str]:
-    """Return the --url option for the suggested commands, so that they reach this cluster.
-
-    It omits the login.
-    """
-    if url == os.environ.get("RAFTQ_URL", DEFAULT_URL):
-        return []
-    servers = parse_url(url)
-    scheme = "raftqs" if servers.tls else "raftq"
-    return ["--url", f"{scheme}://{','.join(map(str, servers.addresses))}"]
 
 
 def _show(report: FitnessReport) -> None:

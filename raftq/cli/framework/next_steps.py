@@ -3,20 +3,21 @@
 Each step is a sentence and a command to paste.
 """
 
+import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raftq.cli.framework.output import print_text
-from raftq.cli.framework.suggestions import url_option
+from raftq.cli.framework.suggestions import connection_options
 
 if TYPE_CHECKING:
     from raftq.backup.next_steps import NextStep
 
 
 def step_maps(steps: "Sequence[NextStep]", url: str) -> list[dict[str, str]]:
-    """Return the steps for JSON output. Each command gets the cluster's URL, without a login."""
-    option = url_option(url)
-    return [{"text": step.text, "command": step.command + option} for step in steps]
+    """Return the steps for JSON output. Each command gets the options that reach the cluster."""
+    options = "".join(f" {shlex.quote(word)}" for word in connection_options(url))
+    return [{"text": step.text, "command": step.command + options} for step in steps]
 
 
 def print_next_steps(steps: "Sequence[NextStep]", url: str) -> None:

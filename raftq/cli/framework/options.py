@@ -28,8 +28,9 @@ DEFAULT_URL = f"{FIRST_NODE_URL},127.0.0.1:7401,127.0.0.1:7402"
 DEFAULT_SUBSCRIPTION = "default"
 DEFAULT_TIMEOUT = 10.0
 
-_TLS_CA_GIVEN = "raftq.tls_ca"
-_TOKEN_FILE_GIVEN = "raftq.token_file"  # noqa: S105
+_FILE_OPTIONS: Final = {CA_VARIABLE: "--tls-ca", TOKEN_FILE_VARIABLE: "--token-file"}
+_given_files: Final[dict[str, str]] = {}
+"""The values of those options in the running command, by their environment variables."""
 
 
 def _parser(parse: Callable[[Any], Any], metavar: str) -> dict[str, Any]:
@@ -62,7 +63,7 @@ def canonical(text: str, choices: Iterable[str]) -> str:
     return next((each for each in choices if normalize_choice(each) == wanted), text)
 
 
-def _check_url(context: typer.Context, url: str) -> str:
+def _check_url(url: str) -> str:
     """The callback of --url. It checks the URL's syntax, and that it agrees with --tls-ca and --token-file.
 
     Raises: typer.BadParameter.
@@ -71,9 +72,9 @@ def _check_url(context: typer.Context, url: str) -> str:
         servers = parse_url(url)
     except InvalidArgument as error:
         raise typer.BadParameter(f"{error}; for example {FIRST_NODE_URL}") from error
-    if context.meta.get(_TLS_CA_GIVEN) and not servers.tls:
+    if CA_VARIABLE in _given_files and not servers.tls:
         raise typer.BadParameter("--tls-ca is given, but the url is plain text; use raftqs://")
-    if context.meta.get(_TOKEN_FILE_GIVEN) and servers.user is not None:
+    if TOKEN_FILE_VARIABLE in _given_files and servers.user is not None:
         raise typer.BadParameter("--token-file is given, but the url has a login too; remove one")
     return url
 
@@ -83,12 +84,14 @@ def _export(context: typer.Context, variable: str, value: str) -> None:
     previous = os.environ.get(variable)
 
     def restore() -> None:
+        _given_files.pop(variable, None)
         os.environ.pop(variable, None)
         if previous is not None:
             os.environ[variable] = previous
 
     context.find_root().call_on_close(restore)
     os.environ[variable] = value
+    _given_files[variable] = value
 
 
 def _export_ca(context: typer.Context, value: str | None) -> None:
@@ -97,7 +100,6 @@ def _export_ca(context: typer.Context, value: str | None) -> None:
     if not value:
         raise typer.BadParameter("the file name is empty")
     _export(context, CA_VARIABLE, value)
-    context.meta[_TLS_CA_GIVEN] = True
 
 
 def _export_token_file(context: typer.Context, value: str | None) -> None:
@@ -108,16 +110,14 @@ def _export_token_file(context: typer.Context, value: str | None) -> None:
     except InvalidArgument:
         raise typer.BadParameter("give the path of a file that holds the token") from None
     _export(context, TOKEN_FILE_VARIABLE, str(path))
-    context.meta[_TOKEN_FILE_GIVEN] = True
 
 
-def given_files(context: typer.Context) -> list[str]:
+def given_files() -> list[str]:
     """Return --tls-ca and --token-file with their values, if the command was given them."""
     options = []
-    if context.meta.get(_TLS_CA_GIVEN):
-        options += ["--tls-ca", os.environ[CA_VARIABLE]]
-    if context.meta.get(_TOKEN_FILE_GIVEN):
-        options += ["--token-file", os.environ[TOKEN_FILE_VARIABLE]]
+    for variable, option in _FILE_OPTIONS.items():
+        if variable in _given_files:
+            options += [option, _given_files[variable]]
     return options
 
 

@@ -3,19 +3,20 @@
 import os
 import shlex
 
-from raftq.cli.framework.options import DEFAULT_SERVERS, ServerOptions
+from raftq.cli.framework.options import DEFAULT_URL, ServerOptions, given_files
+from raftq.client.transport.url import parse_url
 
 
 def suggested(servers: ServerOptions, *words: str) -> str:
-    """Return the command `raftq WORDS...` for the same cluster, quoted for a shell."""
-    is_implied = servers.url == os.environ.get("RAFTQ_URL")  # --url would override its login.
-    return shlex.join(["raftq", *words]) + ("" if is_implied else url_option(servers.url))
+    """Return a command for the same cluster, quoted for a shell."""
+    return shlex.join(["raftq", *words, *connection_options(servers.url)])
 
 
-def url_option(url: str) -> str:
-    """Return " --url URL" without the login, to append to a suggested command; "" for the default URL."""
-    scheme, separator, rest = url.partition("://")
-    if not separator:
-        scheme, rest = "", url
-    public_url = scheme + separator + rest.rpartition("@")[2]
-    return "" if url == DEFAULT_SERVERS.url else f" --url {shlex.quote(public_url)}"
+def connection_options(url: str) -> list[str]:
+    """Return the options with which a pasted command reaches the same cluster. They show no login."""
+    if url == (os.environ.get("RAFTQ_URL") or DEFAULT_URL):
+        return given_files()  # --url would override a login in the variable.
+    servers = parse_url(url)
+    scheme = "raftqs" if servers.tls else "raftq"
+    addresses = ",".join(map(str, servers.addresses))
+    return ["--url", f"{scheme}://{addresses}", *given_files()]
