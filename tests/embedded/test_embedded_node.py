@@ -178,3 +178,20 @@ def test_nodes_on_a_thread_and_in_a_process_join_a_single_node(tmp_path):
             client.cluster.wait()
             first.kill()
             assert client.receive("q", wait=30)[0].body == b"kept"
+
+
+def test_a_blocking_client_cannot_connect_on_the_loop_of_its_node(tmp_path):
+    async def main():
+        async with Node(data=tmp_path) as node:
+            client = raftq.Client(node.url)
+            with pytest.raises(raftq.InvalidArgument, match="await its async form"):
+                client.create_queue("jobs")
+            # Calls that need no response stay allowed.
+            producer = client.producer("jobs")
+            await asyncio.to_thread(client.create_queue, "jobs")
+            await asyncio.to_thread(producer.__enter__)
+            pending = producer.submit(b"job")
+            assert (await asyncio.to_thread(pending.result)).offset == 0
+            client.close()
+
+    asyncio.run(main())

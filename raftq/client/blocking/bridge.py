@@ -19,6 +19,7 @@ from typing import Any, Generic, TypeVar
 
 from raftq.client.lifetime import LAST_FLUSH_SECONDS, ClientResources, ManagedClient, take_over
 from raftq.client.transport.misuse import closed_error, forked_error
+from raftq.client.transport.own_loop import refuse_deadlock
 from raftq.env.clock import monotonic_seconds
 from raftq.env.loop import private_loop
 from raftq.env.process import after_exit_handlers, after_fork, at_exit, never_finalize, process_id
@@ -139,6 +140,19 @@ class Bridge:
         An exception in the caller, such as Ctrl-C or `gevent.Timeout`, cancels the coroutine. If
         that comes too late, `undo` is called on the loop with the result that the caller missed.
         """
+        # Later calls are not checked, because some of them need no response, such as `submit`.
+        if self.resources is not None and not self.resources.router.is_used:
+            try:
+                refuse_deadlock(self.resources.router.url_addresses)
+            except InvalidArgument:
+                work.close()
+                raise
+        return self.run_unchecked(work, undo)
+
+    def run_unchecked(
+        self, work: Coroutine[Any, Any, Result], undo: Undo[Result] | None = None
+    ) -> Result:
+        """As `run`, for work that opens no connection, and so is allowed on an embedded node's loop."""
         call = _ThreadCall(work)
         try:
             is_submitted = self._submit(call)
@@ -206,7 +220,7 @@ class Bridge:
         async def once() -> Result:
             return work()
 
-        return self.run(once())
+        return self.run_unchecked(once())
 
     def stop(self) -> None:
         """Cancel the running calls, refuse new ones, and wait until the thread has ended."""

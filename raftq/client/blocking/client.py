@@ -71,7 +71,7 @@ class BaseBlockingClient(Generic[AnyClient]):
         bridge = self._bridge
         try:
             with suppress(ConnectionFailed, InvalidArgument):  # Another call has closed it.
-                bridge.run(self._inner.close(flush=flush, goodbye=goodbye))
+                bridge.run_unchecked(self._inner.close(flush=flush, goodbye=goodbye))
         finally:
             bridge.stop()
 

@@ -1,6 +1,6 @@
-"""Prevents a deadlock: a blocking `Jobs` call on the very event loop that runs the embedded node it waits for.
+"""Prevents a deadlock: a blocking call on the very event loop that runs the embedded node it waits for.
 
-Embedded nodes register here, and `raftq.jobs` checks before it blocks.
+Embedded nodes register here. `raftq.jobs` checks before it blocks, and a blocking client before it first connects.
 """
 
 import asyncio
