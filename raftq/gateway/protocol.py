@@ -262,6 +262,10 @@ class Port:
         self._tls: TlsAcceptor | None = None
         self._buffer = bytearray(64 * KIB)
 
+    def __reduce__(self) -> tuple[type["Port"], tuple[()]]:
+        """Let each worker build its own. After a rollback, it may lack the modules of the attributes."""
+        return Port, ()
+
     def __call__(self, **options: Any) -> asyncio.BaseProtocol:
         identity = options["app_state"]["tls"]
         if identity is None:

@@ -28,11 +28,15 @@ _LENGTH: Final = struct.Struct("!I")
 
 
 class Setup(NamedTuple):
-    """The first item that a process gets. `main` tells `multiprocessing` how to import `__main__`."""
+    """The first item that a process gets.
+
+    It must get no more fields, or a process that starts after a rollback cannot unpickle it.
+    """
 
     handler: bytes
     concurrency: int
     main: dict[str, Any]
+    """Tells `multiprocessing` how to import `__main__`. That ignores other keys, so new settings go here."""
     is_tracing: bool
     has_create_spans: bool
     hooks: bytes = b""
@@ -41,8 +45,11 @@ class Setup(NamedTuple):
     reports_dropped_lines: bool = False
     """A worker that was started before an upgrade may not know `DroppedLines`."""
     logs_to_stderr: bool = False
-    relays_control: bool = False
-    """A worker from before an upgrade would never respond to `AskProgress`."""
+
+    @property
+    def relays_control(self) -> bool:
+        """Whether the worker responds to `AskProgress`. One from before an upgrade never would."""
+        return bool(self.main.get("relays_control"))
 
 
 class HandlerLoaded(NamedTuple):
@@ -213,6 +220,8 @@ def encode(item: object) -> bytes:
             item = "started", job
         case SoftLimitExpired(subprocesses):  # A worker from before an upgrade ignores a tuple.
             item = "expired", subprocesses
+        case Abort(job, is_forced):  # So does a process from after a rollback.
+            item = "abort", job, is_forced
     data = pickle.dumps(item)
     return _LENGTH.pack(len(data)) + data
 
@@ -227,6 +236,8 @@ def _decode(data: bytes | bytearray) -> Any:
                 return Done(job, reason, memory, JobReport(*report) if report else None)
             case "failed", job, location:
                 return FailedAt(job, location)
+            case "abort", job, is_forced:
+                return Abort(job, is_forced)
             case "started", job:
                 return Started(job)
             case "expired", subprocesses:

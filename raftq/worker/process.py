@@ -66,6 +66,7 @@ def setup_for(
             "use `raftq worker --processes`, and patch in the handler's module"
         )
     main: dict[str, Any] = {"sys_argv": sys.argv}
+    main["relays_control"] = isinstance(handler, SupervisedHandler)
     module = sys.modules["__main__"]
     if not is_raftq_command:
         if name := getattr(module.__spec__, "name", None):
@@ -82,7 +83,6 @@ def setup_for(
         limits,
         reports_dropped_lines=True,
         logs_to_stderr=is_raftq_command,
-        relays_control=isinstance(handler, SupervisedHandler),
     )
 
 

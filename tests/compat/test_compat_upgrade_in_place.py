@@ -1,4 +1,4 @@
-"""A running parent replaces a dead child after the installed package has been upgraded.
+"""A running parent replaces a dead child after the installed package has been upgraded or rolled back.
 
 The parent sends pickles to its child, so their classes must keep the released names.
 """
@@ -22,7 +22,7 @@ HOLDER = """
 import os, signal, sys, time
 from raftq.embedded import Node
 
-with Node(data="data", run_in="process") as node:
+with Node(data="data", run_in="process", max_feature_level=7) as node:
     first = node.pid
     print("running", flush=True)
     input()
@@ -42,16 +42,17 @@ def handle(message):
 
 
 class Installation:
-    """A directory from which processes import raftq, first a release and then the current code."""
+    """A directory from which processes import raftq, first one version and then another."""
 
-    def __init__(self, directory, release):
+    def __init__(self, directory, first, second):
+        self._second = second
         self.directory = directory
         self._package = directory / "raftq"
-        self._package.symlink_to(release / "raftq")
+        self._package.symlink_to(first / "raftq")
 
-    def upgrade(self):
+    def switch(self):
         self._package.unlink()
-        self._package.symlink_to(CURRENT / "raftq")
+        self._package.symlink_to(self._second / "raftq")
 
     @contextmanager
     def running(self, *arguments):
@@ -82,15 +83,18 @@ class Installation:
         assert "Traceback" not in self.log(), self.log()
 
 
-@pytest.fixture
-def installed(tree_of, tmp_path):
-    return Installation(tmp_path, tree_of(RELEASES[-1]))
+@pytest.fixture(params=["upgrade", "rollback"])
+def installed(request, tree_of, tmp_path):
+    release = tree_of(RELEASES[-1])
+    if request.param == "rollback":
+        return Installation(tmp_path, CURRENT, release)
+    return Installation(tmp_path, release, CURRENT)
 
 
 def test_an_application_restarts_its_embedded_node(installed):
     with installed.running("-c", HOLDER) as holder:
         installed.wait_for("the node", lambda: "running" in installed.log())
-        installed.upgrade()
+        installed.switch()
         print(file=holder.stdin, flush=True)
         installed.wait_for("the new node", lambda: holder.poll() is not None)
         assert holder.returncode == 0, installed.log()
@@ -104,7 +108,7 @@ def test_a_worker_replaces_a_handler_process(installed):
         command = ["-m", "raftq", "worker", "handlers:handle", "--queue", "jobs", "--processes", 1]
         with installed.running(*command, "--url", node.url):
             installed.wait_for("the first job", (installed.directory / "first").exists)
-            installed.upgrade()
+            installed.switch()
             client.send("jobs", b"crash")
             installed.wait_for("the second attempt", (installed.directory / "crash").exists)
 
@@ -137,7 +141,7 @@ def test_a_gateway_replaces_its_worker_processes(installed):
             old = workers_of(supervisor)
             for pid in old:
                 os.kill(pid, signal.SIGSTOP)
-            installed.upgrade()
+            installed.switch()
             for pid in old:
                 os.kill(pid, signal.SIGKILL)
             installed.wait_for("a new worker", is_serving)
