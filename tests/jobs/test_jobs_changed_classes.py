@@ -379,6 +379,19 @@ def test_a_member_that_a_serializer_writes_is_not_guessed():
     old, new = (version(each, *by_number) for each in (Old, New))
     with pytest.raises(InvalidCall, match="members of Action have changed"):
         as_argument(old(item=Old.REMIND), old, new)
+    # A large description omits the members that the JSON does not show, which here would be all.
+    names = [f"M{number}" for number in range(100)]
+    before, after = Enum("Action", names), Enum("Action", names[::-1])
+    in_word = (lambda item: f"n{item.value}", by_number[1])
+    old, new = (version(each, *in_word) for each in (before, after))
+    with pytest.raises(InvalidCall, match="members of Action have changed"):
+        as_argument(old(item=before.M7), old, new)
+
+
+def test_keys_that_have_become_one_member_lose_no_entry():
+    merged = Enum("Action", {"DELETE": 1, "REMIND": 1})
+    with pytest.raises(InvalidCall, match="two of its keys"):
+        as_argument({Old.DELETE: 1, Old.REMIND: 2}, dict[Old, int], dict[merged, int])
 
 
 def test_unset_fields_follow_a_renumbered_key():
