@@ -154,6 +154,19 @@ def test_previews_are_exact_among_retries_and_held_messages(options):
     run(scenario, nodes=3)
 
 
+@pytest.mark.parametrize("addressee", ["default", "deleted"])
+def test_the_leader_leaves_a_letter_that_no_other_subscription_gets(addressee):
+    async def scenario(gateway):
+        client, seen = gateway.admin, []
+        await fill(client, 30, [])
+        marker = marker_for(addressee, queue="q", time_us=TIME_US)
+        await client.send("q", b"30", headers={RETURNED_HEADER: marker}, timestamp=TIME_US / 1e6)
+        await by_receive(client, seen)
+        await check(client, seen, [30], 31)
+
+    run(scenario)
+
+
 def test_a_wrong_preview_neither_loses_nor_fails_a_message(monkeypatch):
     length = ForeignMessageScan.length
 

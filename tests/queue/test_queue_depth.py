@@ -5,6 +5,7 @@ Each test runs with shrunk bounds, and as a soak test with the true ones.
 
 import pytest
 from queue_deep import DAY, KINDS, SHRUNK_DEPTH, TRUE_DEPTH, DeepWorld, shrink_bounds
+from queue_filtered import partition_of
 from queue_filtered import subscribe as subscribe_filtered
 from queue_world import DEFAULT, QUEUE, SECOND, offsets
 
@@ -259,6 +260,19 @@ def test_a_subscription_joins_beside_scattered_reminders(kind, depth):
     world.wait(601)
     received = world.consume("billing")
     assert (received if kind in ORDERED else sorted(received)) == reminders
+
+
+def test_a_subscription_scans_nothing_until_it_has_its_backlog(depth):
+    """Snapshots have the position of a scan, so a stored log must always replay to the same one."""
+    world = DeepWorld("key-priorities")
+    reminders = leave_reminders(world, depth)
+    assert isinstance(world.subscribe("billing"), Busy)
+    billing = partition_of(world).subscriptions["billing"]
+    while billing.is_joining:
+        assert billing.ready_queue.in_fifos == 0
+        world.tick(1 / SECOND)
+    world.wait()
+    assert billing.ready_queue.in_fifos == len(reminders)
 
 
 def test_a_subscription_sorts_a_scattered_backlog_by_timestamp(depth):
