@@ -16,6 +16,7 @@ from raftq.jobs.abandoned import QueueOwnership, find_abandoned_queues, jobs_app
 from raftq.jobs.absorbing import own_queue_advice
 from raftq.jobs.checking.deployment import Deployment, Incompatibility, WorkerPermission
 from raftq.jobs.checking.signatures import changed_arguments, signature_misfit
+from raftq.jobs.checking.undescribed import undescribed_class
 from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.jobs.definitions import OnFailure, TaskRegistry, promises_result
@@ -92,7 +93,7 @@ class JobsDeployment(Deployment):
             self.tasks.read(call)
         except InvalidCall as error:
             return changed_arguments(str(error))
-        return None
+        return undescribed_class(task, call)
 
     def flow_queues(self) -> list[str]:
         return sorted(self._declared_queues)

@@ -7,6 +7,7 @@ gather      reads the cluster, and changes nothing
 backlog     groups a queue's jobs by why they could not run
 plans       does the same for the calls that flows (workflows) have yet to make
 signatures  compares a call with the function inside its task's decorators
+undescribed finds the calls that a changed enum or named tuple would alter unnoticed
 grants      finds the permissions that the worker lacks
 assess      applies the rules, including those that a starting worker applies
 report      the result

@@ -67,9 +67,10 @@ class Backlog:
             self._malformed += 1
             return
         misfit = deployment.misfit(deployment.settings.queue_name(self.queue), call)
-        if misfit is None:
+        is_own_task = misfit is None or misfit.name == "arguments"
+        if is_own_task:
             self.has_promised_result |= deployment.promises_result(call)
-        else:
+        if misfit is not None:
             self._count(call.task, misfit, str(id_of(call)))
 
     @property
