@@ -14,7 +14,7 @@ from support.waiting import until_async
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.client import BaseClient
 from raftq.client.consuming.consumer import Consumer
-from raftq.errors import QueueInStandby
+from raftq.errors import NoQuorum, QueueInStandby
 from raftq.jobs import Jobs, current
 from raftq.jobs.cluster import ClusterJobs
 from raftq.sim.environment.hardware import Hardware
@@ -222,14 +222,14 @@ def test_an_aborted_job_ends_beside_another_subscription(is_received, reason, mo
         assert len(scenario.starts[job.id]) == 1
 
 
-def stay_in_standby(monkeypatch, world, method_name, log, seconds):
-    """Let one method of every client fail for a while, as if this log were not promoted yet."""
+def refuse_log(monkeypatch, world, method_name, log, *, error, seconds):
+    """Let one method of every client fail on this log for a while."""
     method = getattr(BaseClient, method_name)
-    promoted_at = world.loop.time() + seconds
+    ends_at = world.loop.time() + seconds
 
     def refusing(self, name, *args, **kwargs):
-        if name == log and world.loop.time() < promoted_at:
-            raise QueueInStandby(name)
+        if name == log and world.loop.time() < ends_at:
+            raise error(name)
         return method(self, name, *args, **kwargs)
 
     monkeypatch.setattr(BaseClient, method_name, refusing)
@@ -247,19 +247,47 @@ def abort_and_requeue(scenario):
 def test_a_worker_waits_for_the_promotion_of_the_aborts(monkeypatch):
     with simulated(4, monkeypatch) as (world, scenario):
         job = abort_and_requeue(scenario)
-        stay_in_standby(monkeypatch, world, "reader", "raftq-aborts", 3)
+        refuse_log(monkeypatch, world, "reader", "raftq-aborts", error=QueueInStandby, seconds=3)
         scenario.start_worker("w1")
         assert scenario.run(job.wait(60)).status.reason == "cancelled"
         assert not scenario.starts
 
 
-def test_a_job_does_not_start_over_while_its_progress_is_in_standby(monkeypatch):
+@pytest.mark.parametrize("error", [QueueInStandby, NoQuorum])
+def test_a_job_does_not_start_over_while_its_progress_is_unavailable(error, monkeypatch):
     with simulated(5, monkeypatch) as (world, scenario):
         job = scenario.run(scenario.enqueue(20))
         scenario.start_worker("w1")
         scenario.run(until_async(job.progress))
         scenario.workers["w1"].kill()
-        stay_in_standby(monkeypatch, world, "read_key", "raftq-progress", 8)
+        refuse_log(monkeypatch, world, "read_key", "raftq-progress", error=error, seconds=8)
         scenario.start_worker("w2")
         assert scenario.run(job.wait(60)).status.state == "acked"
         assert scenario.resumed == 1
+
+
+def test_a_worker_that_is_behind_in_the_log_starts_no_aborted_job_after_a_crash(monkeypatch):
+    with simulated(8, monkeypatch) as (world, scenario):
+        refuse_log(monkeypatch, world, "reader", "raftq-aborts", error=NoQuorum, seconds=600)
+        job = scenario.run(scenario.enqueue(ENDLESS))
+        scenario.start_worker("w1")
+        scenario.run(until_async(job.progress))
+        assert not scenario.run(job.abort(0))
+        scenario.workers["w1"].kill()
+        scenario.start_worker("w2")
+        assert scenario.run(job.wait(15)).status.reason == "cancelled"
+        assert len(scenario.starts[job.id]) == 1
+
+
+def test_aborting_a_waiting_job_stops_the_attempt_that_has_lost_it(monkeypatch):
+    with simulated(9, monkeypatch) as (world, scenario):
+        job = scenario.run(scenario.enqueue(ENDLESS))
+        scenario.start_worker("w1")
+        scenario.run(until_async(job.progress))
+        world.fabric.partition(["w1"], world.names)
+        scenario.run(until_async(job.status, holds=lambda status: status.state == "ready"))
+        assert scenario.run(job.abort(0))
+        [attempt] = scenario.attempts
+        assert not attempt.done()
+        world.fabric.heal()
+        world.until(attempt.done, 30)
