@@ -10,8 +10,15 @@ from raftq.calls.scan import JobScan, ScanLeg
 from raftq.calls.seen import WAITING, SeenJob
 from raftq.client.client import AsyncClient
 from raftq.client.message_walk import MessageWalker
-from raftq.client.waking import MessageWaker, WakeOutcome
+from raftq.client.waking import PARKED_REASON, MessageWaker, WakeOutcome
 from raftq.errors import AccessDenied
+
+GIVEN_UP: Final = "given_up"
+REFUSALS: Final = {
+    "parked": PARKED_REASON,
+    GIVEN_UP: "it expires before its next attempt, and its on_failure is enqueued",
+}
+"""The states in which a delayed job cannot run now, each with the reason."""
 
 _JOB_STATES: Final = {
     "in_flight": "running",
@@ -95,6 +102,10 @@ class RunNow:
         await self._wakers[queue].check()
 
     async def _wake(self, queue: str, jobs: list[SeenJob]) -> None:
+        self.skipped |= {str(job.id): GIVEN_UP for job in jobs if job.is_given_up}
+        jobs = [job for job in jobs if not job.is_given_up]
+        if not jobs:
+            return
         outcomes = await self._wakers[queue].wake([job.held.receipt for job in jobs])
         for job, outcome in zip(jobs, outcomes, strict=True):
             self._note(job, outcome)

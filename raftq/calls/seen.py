@@ -16,7 +16,7 @@ from raftq.client.message_walk import MessageStateRange, WalkedMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION, Attempt, DeadLetter
 from raftq.endings import CANCELLED, FORMER_DEAD_LETTERS
-from raftq.failures import UNKNOWN_TASK, failures_before_death, is_failure
+from raftq.failures import UNKNOWN_TASK, failures_before_death, is_failure, is_given_up
 from raftq.reserved_names import DEAD_HEADER_PREFIX
 
 STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
@@ -75,6 +75,11 @@ class SeenJob(NamedTuple):
     def is_gone(self) -> bool:
         """Whether it is dead, but its queue has forwarded or purged the dead letter."""
         return self.detail.reason in FORMER_DEAD_LETTERS
+
+    @property
+    def is_given_up(self) -> bool:
+        """Whether it only waits for its expiry, and its `on_failure` is enqueued."""
+        return is_given_up(self.detail.state, self.detail.error)
 
     @property
     def enqueued_at(self) -> float:

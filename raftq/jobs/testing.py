@@ -25,6 +25,7 @@ from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageState, MessageStatus
 from raftq.errors import InvalidArgument, InvalidCall, Timeout
+from raftq.failures import as_given_up, is_given_up
 from raftq.ids import Offset
 from raftq.jobs.absorbing import (
     JOBS_COMPARED_MAX,
@@ -169,7 +170,7 @@ class _RecordedJob:
                 "a queue with timestamp order or SQS semantics cannot run a job early"
             )
         self.expire_if_due()
-        if self.now.state != "delayed":
+        if self.now.state != "delayed" or is_given_up(self.now.state, self.now.error):
             return False
         self.now = MessageStatus("ready", "", self.now.error, self.now.delivery_count)
         return True
@@ -239,8 +240,10 @@ class _RecordedJob:
         else:
             until = time.time() + duration_us(nack["delay"], "delay") / SECOND_US
             self.now = MessageStatus("delayed", "", nack["reason"], deliveries, until)
-            if self._failures and until >= self._expires_at:
+            if self._failures and until >= self._expires_at and self._task.on_failure is not None:
                 self._report_failure()
+                error = as_given_up(nack["reason"])
+                self.now = MessageStatus("delayed", "", error, deliveries, until)
 
     def _report_failure(self) -> None:
         if self._task.on_failure is not None:

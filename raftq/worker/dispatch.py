@@ -24,7 +24,7 @@ from raftq.client.message import BaseMessage, NackOptions
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.errors import RaftqError
-from raftq.failures import OVERDUE, WORKER_DIED
+from raftq.failures import OVERDUE, WORKER_DIED, as_given_up
 from raftq.federation.polled import PolledParts
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.queue_options import OPTIONS
@@ -144,6 +144,8 @@ class DispatchedJob:
     """The lower of the task's limit and the queue's; 0 for none."""
     is_expiring: bool = False
     """Whether the job has failed, and will expire before its next attempt."""
+    is_given_up: bool = False
+    """Whether `job_dying` reports its failure ahead of that expiry, so that nobody may run it early."""
 
     @property
     def control(self) -> JobControl:
@@ -581,7 +583,8 @@ class JobDispatcher:
             )
         nack = job.own_nack
         if nack is not None and consumer.is_unsettled(job.message):
-            await consumer.settle_nack([job.message], **(nack | {"reason": _reason_of(nack)}))
+            error = _stored_error(job, _reason_of(nack))
+            await consumer.settle_nack([job.message], **(nack | {"reason": error}))
         else:
             await self._settle(consumer, job, report, reason, delay)
 
@@ -680,7 +683,10 @@ class JobDispatcher:
         if not consumer.is_unsettled(message):
             return
         if reason == NOT_STARTED:
-            await consumer.settle_nack([message], delay=delay, reason="", count=False, reject=False)
+            error = _stored_error(job, NOT_STARTED)
+            await consumer.settle_nack(
+                [message], delay=delay, reason=error, count=False, reject=False
+            )
             return
         # A handler process has the application's tracer, so it reports this span itself.
         with nullcontext() if self._runner.is_isolated else settle_span(message, reason):
@@ -688,10 +694,12 @@ class JobDispatcher:
                 await consumer.settle_ack([message])
                 return
             is_rejected = report.is_rejected or job.options.is_last_attempt
+            error = str(reason)
             if job.supervised is not None and not _dead_reason(consumer, job, report):
+                error = _stored_error(job, error)
                 _log_retry(consumer, job, reason, delay)
             await consumer.settle_nack(
-                [message], delay=delay, reason=str(reason), count=True, reject=is_rejected
+                [message], delay=delay, reason=error, count=True, reject=is_rejected
             )
 
     def _next_delay(
@@ -739,6 +747,7 @@ def _predict_expiry(
     may_expire = longest + _EXPIRY_MARGIN_SECONDS >= seconds_left
     if may_expire and job.supervised.job_dying(job.message) is not None:
         delay = max(delay, max(seconds_left, 0) + _EXPIRY_MARGIN_SECONDS)
+        job.is_given_up = seconds_left > 0
     job.is_expiring = delay >= seconds_left
     return delay
 
@@ -777,6 +786,11 @@ def _last_error(job: DispatchedJob, reason: Outcome) -> str:
     if job.own_nack is not None:
         return _reason_of(job.own_nack)
     return str(reason or "the job expires before its next attempt")
+
+
+def _stored_error(job: DispatchedJob, error: str) -> str:
+    """Return the error with which the job is requeued."""
+    return as_given_up(_last_error(job, error)) if job.is_given_up else error
 
 
 def _log_ending(

@@ -15,6 +15,8 @@ import pytest
 from jobs_world import working
 from support.waiting import until
 
+from raftq import AsyncClient
+from raftq.calls.run_now import RunNow
 from raftq.errors import InvalidArgument, InvalidCall, MessageTooLarge
 from raftq.jobs import Jobs, Retry, current
 
@@ -322,6 +324,27 @@ def test_on_failure_follows_the_last_attempt_before_an_expiry(
     job = charge.enqueue(17)
     jobs.worker(burst=True).run()
     assert (noted, job.status().state) == (expected, "delayed")
+    assert job.run_now() == (not noted)
+
+
+def test_no_tool_runs_a_job_early_after_its_on_failure(create, cluster, prefix):
+    def fail_at_length(order):
+        raise ValueError("é" * 2_000)
+
+    async def run_retrying():
+        async with AsyncClient(cluster.url) as tool:
+            request = RunNow(tool)
+            await request.run_retrying(prefix + "default", None)
+            return request
+
+    jobs = create(queue_options={"backoff": "1h", "message_ttl": "20m"})
+    charge, _ = declare(jobs, fail_at_length)
+    given_up = charge.enqueue(17)
+    jobs.task(name="unreported")(fail).enqueue(18)
+    jobs.worker(burst=True).run()
+    request = asyncio.run(run_retrying())
+    assert request.skipped == {given_up.id: "given_up"}
+    assert request.by_task == {"unreported": 1}
 
 
 @pytest.mark.parametrize(("expires", "attempts"), [("20m", 1), ("60h", 3)])

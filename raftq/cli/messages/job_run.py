@@ -7,7 +7,7 @@ import typer
 
 from raftq import levels
 from raftq.calls.resolving import find_job
-from raftq.calls.run_now import RunNow
+from raftq.calls.run_now import REFUSALS, RunNow
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_json, print_text, print_warning
@@ -22,7 +22,6 @@ from raftq.cli.messages.job_options import (
 )
 from raftq.client.client import AsyncClient
 from raftq.client.level_notice import level_notice
-from raftq.client.waking import PARKED_REASON
 from raftq.errors import RaftqError
 from raftq.text.plurals import counted
 
@@ -116,8 +115,8 @@ def _print_result(request: RunNow, servers: ServerOptions) -> None:
 
 
 def _why_left(job_id: str, state: str, servers: ServerOptions) -> str:
-    if state == "parked":
-        return PARKED_REASON
+    if state in REFUSALS:
+        return REFUSALS[state]
     if state == "ready":
         return "it is ready already"
     if state == "dead":

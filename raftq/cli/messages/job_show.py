@@ -146,7 +146,9 @@ def _print_job(found: JobDetails, situation: JobSituation, servers: ServerOption
             fields["sent"] = iso(sent_at)
         fields["enqueued"] = iso(job.enqueued_at)
         fields["due"] = job.due and iso(job.due)
-        if job.state == "retrying":
+        if job.is_given_up:
+            fields["next attempt"] = "none, because it expires first"
+        elif job.state == "retrying":
             fields["next attempt"] = _next_attempt_text(job.due)
         fields["failures"] = job.detail.failures
     fields["last error"] = found.error

@@ -1,9 +1,8 @@
 """The actions behind the dashboard's "Run now" buttons, which make scheduled or retrying jobs ready at once."""
 
 from raftq import levels
-from raftq.calls.run_now import RunNow
+from raftq.calls.run_now import REFUSALS, RunNow
 from raftq.client.level_notice import level_notice
-from raftq.client.waking import PARKED_REASON
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_lookup import find_requested_job, selection_of
@@ -15,8 +14,8 @@ async def run_one(visit: Visit, params: Params) -> str:
     details = await find_requested_job(visit, params)
     request = RunNow(visit.client)
     await request.run_named([details])
-    if "parked" in request.skipped.values():
-        raise InvalidArgument(f"the job cannot run now: {PARKED_REASON}")
+    if refusal := REFUSALS.get(request.skipped.get(details.id, "")):
+        raise InvalidArgument(f"the job cannot run now: {refusal}")
     return jobs_url("job", id=details.id, **_result_params(request))
 
 
