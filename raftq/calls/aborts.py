@@ -9,9 +9,9 @@ from contextlib import suppress
 from typing import Any, Final, Literal
 
 from raftq.backoff import Backoff
-from raftq.calls.job_logs import ApplicationInfo, JobLog, JobRecord, JobRef, find_application
+from raftq.calls.job_logs import ApplicationInfo, JobLog, JobRecord, JobRef
 from raftq.calls.log_names import ABORTS_LOG
-from raftq.calls.seen import WAITING, SeenJob
+from raftq.calls.seen import WAITING
 from raftq.client.administration.message_status import UNFINISHED
 from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
@@ -32,15 +32,7 @@ AbortLog = JobLog[JobRecord]
 
 
 def abort_log(client: BaseClient[Any], application: ApplicationInfo) -> AbortLog:
-    return JobLog(client, application, ABORTS_LOG, JobRecord)
-
-
-async def is_abort_pending(client: BaseClient[Any], job: SeenJob) -> bool:
-    """Return whether the job's abort was requested, and it has not ended yet. Raises: RaftqError."""
-    if job.state not in ABORTABLE or not job.detail.delivery_count:
-        return False
-    log = abort_log(client, await find_application(client, job.place.queue))
-    return await log.record_of(JobRef.of_seen(job)) is not None
+    return JobLog(client, application, ABORTS_LOG, JobRecord, retention=None)
 
 
 async def abort(

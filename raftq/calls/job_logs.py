@@ -5,7 +5,9 @@ Workers, `Job` handles and the tools share these logs. Each keeps one record for
 Rules:
 1. The first write creates a log, so an application that uses neither has none.
 2. A record counts only for the call that it names. Positions recur in a queue that is created again.
-3. Retention removes every record. Workers renew those of jobs that can still run.
+3. Retention removes progress. Workers renew that of jobs that can still run.
+4. Aborts have no retention, or an aborted job would start after a long absence of workers. Workers remove
+   those of ended jobs.
 """
 
 import hashlib
@@ -31,7 +33,6 @@ from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
 from raftq.reserved_names import APPLICATION_LABEL
 
-_RETAIN_SECONDS: Final = 7 * 86_400
 _UNFINISHED_STATES: Final = frozenset({"ready", "delayed", "in_flight", "dead"})
 
 
@@ -79,12 +80,20 @@ class JobLog(Generic[Record]):
     """The log of aborts or of progress, with one record for each job. Its methods raise `RaftqError`."""
 
     def __init__(
-        self, client: BaseClient[Any], application: ApplicationInfo, name: str, kind: type[Record]
+        self,
+        client: BaseClient[Any],
+        application: ApplicationInfo,
+        name: str,
+        kind: type[Record],
+        *,
+        retention: str | None,
     ) -> None:
         self.client = client
         self.name = application.prefix + name
         self._application = application
         self._kind = kind
+        self.retention = retention
+        """The `retain_seconds` with which the log is created."""
 
     async def find(self) -> QueueSummary | None:
         """Return the log if it exists. With a long prefix, its name may be too long to be valid."""
@@ -108,7 +117,7 @@ class JobLog(Generic[Record]):
                 index_keys=True,
                 keep_last=1,
                 forget_keys=True,  # A key without records is dropped from the index.
-                retain_seconds=_RETAIN_SECONDS,
+                retain_seconds=self.retention,
                 encrypted=self._needs_encryption(queue),
                 exist_ok=True,
             )
@@ -161,6 +170,14 @@ class JobLog(Generic[Record]):
             )
         )
         return receipt.version
+
+    async def remove(self, record: Record) -> None:
+        """Remove the record, unless another has replaced it. It needs the manage permission."""
+        key = _key(record.job.place)
+        history = await self.client.read_key(self.name, key, limit=1, reverse=True)
+        for message in history.messages:
+            if self.decode(message) == record:
+                await self.client.delete_key(self.name, key, before=message.offset + 1)
 
     def decode(self, message: BaseMessage) -> Record | None:
         """Return the record in a message, or None if another program has written it."""

@@ -28,10 +28,10 @@ APPLICATION_LOGS: Final = (
 FLOWS_QUEUE: Final = flow_queues.NAME
 """Has one message for each flow. These are jobs, but they stay in flight while they wait for their steps."""
 
-_ONE_RECORD_PER_JOB: Final = "--index-keys --keep-last 1 --forget-keys --retain-seconds 7d"
+_ONE_RECORD_PER_JOB: Final = "--index-keys --keep-last 1 --forget-keys"
 CREATE_FLAGS: Final = {
     ABORTS_LOG: _ONE_RECORD_PER_JOB,
-    PROGRESS_LOG: _ONE_RECORD_PER_JOB,
+    PROGRESS_LOG: f"{_ONE_RECORD_PER_JOB} --retain-seconds 7d",
     SCHEDULES_LOG: "--retain-seconds 7d --retain-bytes 2MiB",
     FAILURES_LOG: "--retain-seconds 7d --retain-bytes 16MiB",
     JOURNAL_LOG: "--retain log --index-keys --forget-keys --max-message-bytes 16MiB",

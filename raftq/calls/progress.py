@@ -44,7 +44,7 @@ ProgressLog = JobLog[ProgressRecord]
 
 
 def progress_log(client: BaseClient[Any], application: ApplicationInfo) -> ProgressLog:
-    return JobLog(client, application, PROGRESS_LOG, ProgressRecord)
+    return JobLog(client, application, PROGRESS_LOG, ProgressRecord, retention="7d")
 
 
 async def read_progress(client: BaseClient[Any], job: SeenJob) -> Progress | None:

@@ -291,3 +291,40 @@ def test_aborting_a_waiting_job_stops_the_attempt_that_has_lost_it(monkeypatch):
         assert not attempt.done()
         world.fabric.heal()
         world.until(attempt.done, 30)
+
+
+def test_an_abort_stays_until_a_worker_has_seen_its_job_end(monkeypatch):
+    monkeypatch.setattr("raftq.jobs.core.log_tail._REVIEW_SECONDS", 2)
+    monkeypatch.setattr("raftq.jobs.core.log_tail._RENEWAL_SECONDS_MAX", 1)
+    with simulated(6, monkeypatch) as (world, scenario):
+        client = scenario.client
+        read_record = partial(client.read_key, "raftq-aborts", b"default:0:0")
+        job = scenario.run(scenario.enqueue(ENDLESS))
+        messages = scenario.run(client.receive("default", wait=5, visibility_timeout=600))
+        assert not scenario.run(job.abort(0))
+        assert not scenario.run(client.get_queue("raftq-aborts")).config.get("retain_seconds_us")
+        scenario.start_worker("w1")
+        world.run(6)
+        assert scenario.run(read_record()).messages
+        scenario.run(client.nack(messages))
+        assert scenario.run(job.wait(60)).status.reason == "cancelled"
+        world.run(6)
+        assert not scenario.run(read_record()).messages
+
+
+def test_a_short_lived_worker_renews_records(monkeypatch):
+    with simulated(7, monkeypatch) as (world, scenario):
+        client = scenario.client
+        options = {"index_keys": True, "keep_last": 1, "retain_seconds": 16}
+        scenario.run(client.create_queue("raftq-progress", **options))
+        job = scenario.run(scenario.enqueue(ENDLESS))
+        scenario.start_worker("w1")
+        scenario.run(until_async(job.progress))
+        scenario.workers["w1"].kill()
+        scenario.run(client.update_queue("default", paused=True))
+        world.run(9)
+        read_record = partial(client.read_key, "raftq-progress", b"default:0:0")
+        version = scenario.run(read_record()).version
+        scenario.start_worker("w1")
+        world.run(1.5)
+        assert scenario.run(read_record()).version > version

@@ -151,7 +151,7 @@ class AbortWatch:
                     self._forget(job)
 
     async def _forget_ended(self) -> None:
-        """Drop the aborts of ended jobs in bulk. A starting worker reads a whole week's aborts from the log."""
+        """Drop the aborts of ended jobs in bulk. A starting worker reads all the aborts in the log."""
         for queue in sorted({place.queue for place in self._pending}):
             jobs = [job for job in self._pending.values() if job.place.queue == queue]
             with suppress(RaftqError):

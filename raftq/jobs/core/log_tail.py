@@ -1,6 +1,7 @@
-"""Reads an application's abort log or progress log in order, and keeps live records from expiring.
+"""Reads an application's abort log or progress log in order, and keeps each record as long as its job needs it.
 
-Both logs delete records by age. So each worker rewrites the old records of jobs that can still run.
+Each worker rewrites the old records of jobs that can still run. Retention deletes the other progress records,
+and workers delete the other aborts.
 """
 
 import asyncio
@@ -14,10 +15,12 @@ from raftq.client.ports import SECOND_US
 from raftq.client.queue_lookup import may_exist
 from raftq.client.results import QueueSummary
 from raftq.errors import AccessDenied, Conflict, OffsetOutOfRange, ProtocolError, RaftqError
-from raftq.jobs.core.log_access import may_read, warn_of_problem
+from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem
 
 _RENEWAL_SECONDS_MAX: Final = 60.0
 _PASSES_PER_RETENTION: Final = 8
+_REVIEW_SECONDS: Final = 86_400.0
+"""When a record without retention is reviewed. Until then, it can stop an attempt whose worker was cut off."""
 
 
 class LogTail(Generic[Record]):
@@ -62,7 +65,7 @@ class LogTail(Generic[Record]):
 
 
 class RecordRenewer(Generic[Record]):
-    """Writes a record again once half of its retention has passed, if its job is still in one of `queues`."""
+    """Reviews the records of jobs in `queues` after half of their retention, and renews or removes them."""
 
     def __init__(self, log: JobLog[Record], queues: Container[str]) -> None:
         self._log = log
@@ -72,20 +75,20 @@ class RecordRenewer(Generic[Record]):
         """Whether the log was missing or forbidden when it was last checked."""
 
     async def run(self) -> None:
+        """Make the first pass at once, because a worker with `burst` may never live to see a second."""
         pause = _RENEWAL_SECONDS_MAX
-        is_starting = True  # A worker that starts has more urgent work.
         while True:
             try:
                 found = await self._find()
                 retention = found.config.get("retain_seconds_us", 0) / SECOND_US if found else 0
                 if found and retention:
                     pause = min(retention / _PASSES_PER_RETENTION, _RENEWAL_SECONDS_MAX)
-                    if not is_starting:
-                        await self._renew_older(found, retention / 2)
+                    await self._renew_older(found, retention / 2)
+                elif found:
+                    await self._renew_older(found, _REVIEW_SECONDS)
             except RaftqError as error:
                 if not error.retriable:
                     warn_of_problem(self._log.name, error)
-            is_starting = False
             await asyncio.sleep(pause)
 
     async def _find(self) -> QueueSummary | None:
@@ -106,7 +109,10 @@ class RecordRenewer(Generic[Record]):
                     await self._renew(found, record)
 
     async def _renew(self, found: QueueSummary, record: Record) -> None:
-        if await runnable_job(self._log.client, record.job) is None:
+        client = self._log.client
+        if await runnable_job(client, record.job) is None:
+            if self._log.retention is None and await is_granted(client, "manage", found.name):
+                await self._log.remove(record)
             return
         latest, version = await self._log.read(record.job.place)
         if latest == record:
