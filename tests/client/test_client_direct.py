@@ -250,6 +250,21 @@ def test_a_recall_wakes_the_waiting_caller():
     assert (returned.answered, returned.pending, returned.is_broken) == (0, "request", False)
 
 
+def test_a_send_that_is_overtaken_after_taking_its_number_is_no_duplicate(plain_node, monkeypatch):
+    exchange = borrowed_connection.BorrowedConnection.exchange
+
+    def overtaken(*arguments):
+        monkeypatch.setattr(borrowed_connection.BorrowedConnection, "exchange", exchange)
+        client.send(queue, b"first")
+        return exchange(*arguments)
+
+    with sender(plain_node) as (client, queue):
+        monkeypatch.setattr(borrowed_connection.BorrowedConnection, "exchange", overtaken)
+        while borrowed_connection.BorrowedConnection.exchange is overtaken:
+            client.send(queue, b"second")
+    assert bodies(plain_node, queue)[-2:] == [b"first", b"second"]
+
+
 def test_a_slow_response_goes_to_the_loop_and_is_not_sent_again(plain_node, monkeypatch):
     with sender(plain_node) as (client, queue):
         [used] = client._inner._router._connections.values()
@@ -310,6 +325,21 @@ def test_refusals_keep_their_outcomes(node):
         with pytest.raises(raftq.QueueNotFound) as caught:
             client.send(queue, b"3")
         assert caught.value.outcome == "not_applied"
+
+
+def test_a_run_does_not_take_a_message_for_another_queue(plain_node):
+    with sender(plain_node) as (_, other), sender(plain_node) as (client, queue):
+        client.send(other, b"other")
+    assert (bodies(plain_node, queue), bodies(plain_node, other)) == ([], [b"other"])
+
+
+def test_a_run_puts_each_key_into_its_partition(plain_node):
+    queue = next(_names)
+    keys = [b"%d" % number for number in range(30)]
+    with plain_node.client() as client:
+        client.create_queue(queue, partitions=2)
+        partitions = [client.send(queue, b"", key=key).partition for key in keys]
+        assert partitions == [client.partition_of(queue, key) for key in keys]
 
 
 def test_a_duplicate_is_reported(plain_node):

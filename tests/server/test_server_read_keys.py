@@ -158,3 +158,14 @@ def test_it_needs_the_permission_to_receive():
             world.login("writer").control(
                 do="read_keys", name="log", partition=0, reads=packed(KEYS)
             )
+
+
+def test_reads_of_two_logs_share_no_request(world):
+    async def scenario(client):
+        for log in "ab":
+            await client.create_queue(log, **LOG)
+            await client.send(log, log.encode(), key=b"k")
+        found = await asyncio.gather(*(client.read_key(log, b"k") for log in "abab"))
+        assert list(map(bodies, found)) == [[b"a"], [b"b"], [b"a"], [b"b"]]
+
+    world.carry_out(scenario)
