@@ -223,3 +223,21 @@ def test_an_async_block_checks_its_calls_without_blocking(jobs, client, prefix, 
 
     monkeypatch.delattr("raftq.jobs.cluster.ClusterBackend.run")
     assert asyncio.run(start()) == Progress(0, 1)
+
+
+def test_an_acknowledged_failure_is_no_success_once_its_record_is_gone(create, client, prefix):
+    jobs = create(queues={"later": {}})
+    album, may_end = Album(jobs), threading.Event()
+    may_end.set()
+    album.broken = {0}
+    with jobs.flow() as flow:
+        flow.add(acking_early(album, may_end), 0)
+        flow.add(album.resize.using(queue="later"), 1)
+        flow.then(album.resize, 2)
+    jobs.worker("default", burst=True).run()
+    client.delete_queue(prefix + "raftq-results", force=True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raftq.jobs.flows.runner.now", lambda _: time.time() + 2 * 86_400)
+        with working(jobs, "default", "later"):
+            assert "): no outcome" in failure_of(flow.job).error
+    assert album.runs == [0, 1]

@@ -151,8 +151,6 @@ class FlowState:
     placed: dict[int, Receipt] = field(default_factory=dict)
     """The members that are sent, and have not succeeded."""
     succeeded: set[int] = field(default_factory=set)
-    sent_at: float = 0.0
-    """No member in `placed` has ended before this."""
     unrecorded_since: float | None = None
     resends: Counter[int] = field(default_factory=Counter)
     intent: OpenIntent | None = None
@@ -171,8 +169,6 @@ class FlowState:
                 first = self.intent or OpenIntent(record.window, at, at)
                 self.intent = first._replace(last_at=at)
             case Sent():
-                if not self.placed and self.intent is not None:
-                    self.sent_at = self.intent.first_at
                 self.placed |= record.jobs.receipts()
                 self.problem = record.problem
                 if record.is_complete:

@@ -24,7 +24,8 @@ _FORGOTTEN_TEXT: Final = (
 )
 _NO_OUTCOME: Final = "no_outcome"
 _NO_OUTCOME_TEXT: Final = (
-    "it was acknowledged, but no worker has stored its outcome within unknown_task_timeout"
+    "it was acknowledged, but its outcome was not stored within unknown_task_timeout, or is older "
+    "than results_ttl"
 )
 _ERROR_LENGTH_MAX: Final = 500
 _NAMED_MAX: Final = 3

@@ -11,7 +11,8 @@ Rules:
    crash, the next worker does the rest.
 4. Calls that only this worker cannot send are left to others, for `unknown_task_timeout`. Then the flow fails.
 5. A task or middleware can acknowledge a job that still runs, or has raised. So after an ack without a stored
-   outcome the flow waits equally long, unless the outcome may have expired, or another program runs the task.
+   outcome the flow waits equally long and then fails, unless another program runs the task. An outcome that
+   has expired may have been a failure.
 """
 
 import asyncio
@@ -314,7 +315,6 @@ class FlowRunner:
             [each for each in members if statuses[each.number].state in UNFINISHED]
         )
         ended = [each for each in members if statuses[each.number].state not in UNFINISHED]
-        has_all_outcomes = self._has_all_outcomes()
         if ended:
             await self._records.catch_up()
         for start in range(0, len(ended), _READS_AT_ONCE):
@@ -323,7 +323,7 @@ class FlowRunner:
             for member, ending in zip(part, await self._endings(part, statuses), strict=True):
                 if isinstance(ending, FailedMember):
                     rest.failed.append(ending)
-                elif has_all_outcomes and self._lacks_record(ending):
+                elif self._lacks_record(ending):
                     rest.unrecorded.append(member)
                 else:
                     outcomes[member.number] = ending
@@ -333,12 +333,6 @@ class FlowRunner:
             await self._record(step, outcomes)
         self._checked_at = asked_at
         return rest
-
-    def _has_all_outcomes(self) -> bool:
-        """Return whether the log of results still has the outcome of any member that has ended."""
-        state = self._journal.state
-        seconds = now(self._client) - max(state.sent_at, self._checked_at)
-        return seconds < self._services.results_seconds or state.unrecorded_since is not None
 
     def _lacks_record(self, outcome: JobOutcome) -> bool:
         return outcome.state == NO_RECORD and self._services.tasks.get(outcome.task) is not None
