@@ -180,14 +180,15 @@ def test_sends_that_wait_for_room_keep_no_other_flow_out(create, client, prefix,
             client.update_queue(prefix + "full", max_bytes=1_000_000)
 
 
-def test_a_flow_waits_idly_for_a_full_queue(create, cluster):
+def test_a_flow_waits_idly_for_a_full_queue(create, cluster, prefix):
     jobs = create(queues={"full": {"max_messages": 1}})
     album = Album(jobs)
     blocked = album.resize.using(queue="full")
     blocked.enqueue(7)
     waiting, aborted = album.start(1, blocked), album.start(1, blocked)
     jobs.worker("default", burst=True).run()
-    assert with_journal(cluster, waiting) == FlowState()
+    problem = f"QueueFull: the queue '{prefix}full' is full"
+    assert with_journal(cluster, waiting) == FlowState(problem=problem)
     with working(jobs, "default"):
         until(lambda: aborted.status().state == "in_flight")
         assert aborted.abort(timeout=60)
@@ -241,3 +242,17 @@ def test_an_acknowledged_failure_is_no_success_once_its_record_is_gone(create, c
         with working(jobs, "default", "later"):
             assert "): no outcome" in failure_of(flow.job).error
     assert album.runs == [0, 1]
+
+
+def test_an_abort_ends_a_flow_whose_on_failure_waits_for_space(create, cluster):
+    jobs = create(queues={"full": {"max_messages": 1}})
+    album = Album(jobs)
+    album.broken = {0}
+    blocked = album.mark_failed.using(queue="full")
+    blocked.enqueue()
+    with jobs.flow() as flow:
+        flow.add(album.resize, 0)
+        flow.on_failure(blocked)
+    with working(jobs, "default"):
+        until(lambda: with_journal(cluster, flow.job).death)
+        assert flow.job.abort(timeout=30)

@@ -134,6 +134,9 @@ class Scenario:
         await reader.close()
         return positions
 
+    async def state_of(self, job):
+        return (await FlowJournal.open(self.client, JobId.parse(job.id))).state
+
     def random_shape(self):
         return [self.choose.randint(1, 4) for _ in range(self.choose.randint(1, 4))]
 
@@ -239,7 +242,10 @@ def stop_around(monkeypatch, name, scenario, faults):
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 60))]
 )
 def test_faults_between_any_two_writes(seed, monkeypatch):
-    with simulated(seed, monkeypatch) as (world, scenario):
+    with simulated(seed, monkeypatch, max_messages=6 if seed % 3 == 2 else None) as (
+        world,
+        scenario,
+    ):
         faults = []
         choose = scenario.choose
         for name in "append", "send", "send_many", "ack", "nack", "cancel":
@@ -365,3 +371,33 @@ def test_an_abort_finds_the_calls_of_an_unrecorded_send(monkeypatch):
         assert scenario.run(job.wait(None)).status.reason == "cancelled"
         assert scenario.run(scenario.client.describe_queue("default")).depth == 0
         assert not scenario.started
+
+
+@pytest.mark.parametrize("limit", [{"max_messages": 4}, {"max_bytes": 2_000}], ids=str)
+def test_successes_are_recorded_while_a_step_waits_for_space(limit, monkeypatch):
+    with simulated(9, monkeypatch, **limit) as (world, scenario):
+        job = scenario.run(scenario.start_flow(0, [30, 1], delay=1))
+        scenario.start_worker("w1")
+        world.until(lambda: len(scenario.succeeded) >= 15, 60)
+        assert len(scenario.run(scenario.state_of(job)).succeeded) >= 8
+        scenario.run(scenario.expect_success(0, job))
+
+
+def test_an_abort_stops_a_step_that_waits_for_space(monkeypatch):
+    with simulated(10, monkeypatch, max_messages=4) as (world, scenario):
+        job = scenario.run(scenario.start_flow(0, [30, 1], delay=600))
+        scenario.start_worker("w1")
+        world.run(5)
+        assert scenario.run(job.abort(5))
+        assert len(scenario.run(scenario.stored())) == 4
+        assert scenario.run(scenario.client.describe_queue("default")).depth == 0
+
+
+def test_a_crash_leaves_only_one_part_of_a_slow_step_in_doubt(monkeypatch):
+    with simulated(11, monkeypatch, dedup_window=WINDOW, max_messages=4) as (world, scenario):
+        stops = stop_at(monkeypatch, Sent, is_after=False)
+        job = scenario.run(scenario.start_flow(0, [30, 1], delay=6))
+        scenario.start_worker("w1")
+        world.until(lambda: stops, 60)
+        scenario.restart("w1")
+        scenario.run(scenario.expect_success(0, job))

@@ -65,6 +65,11 @@ class FlowJournal:
         self.state = state
         self._version = history.version
 
+    async def is_outdated(self) -> bool:
+        """Return whether another process has added a record. That costs less than a `read` of a long flow."""
+        history = await self.client.read_key(self.log.name, self._key, limit=1, reverse=True)
+        return history.version != self._version
+
     async def append(self, record: JournalRecord) -> None:
         """Add a record. Raises: Conflict if another was added since the last read."""
         await self.append_results(record, step=0, results={})

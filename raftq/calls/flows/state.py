@@ -4,7 +4,7 @@ A flow is a workflow: a series of steps, each a set of task calls called members
 appends these records, so that another worker can take over. A record's class name is its stored tag.
 
 Rules:
-1. An `Intent` comes before every send. Until a complete `Sent` follows, any unsent member of the step
+1. An `Intent` comes before every send. Until a complete `Sent` follows, any unsent member that it names
    may be in its queue.
 2. Such a member is sent again only while its queue is sure to drop the duplicate. Otherwise it could run twice.
 3. Only successes are final. A failed member is checked again, because an operator may have retried it.
@@ -72,8 +72,9 @@ class _BaseRecord(msgspec.Struct, frozen=True, kw_only=True, tag=str.lower, omit
 
 
 class Intent(_BaseRecord, frozen=True, kw_only=True):
-    """Records that the unsent members of the present step are about to be sent."""
+    """Records that these members of the present step are about to be sent."""
 
+    members: list[int]
     window: float
     """The shortest dedup window of their queues, in seconds."""
 
@@ -83,7 +84,7 @@ class Sent(_BaseRecord, frozen=True, kw_only=True):
 
     jobs: MemberReceipts
     is_complete: bool
-    """Whether it is certain that no other member of the step has been stored."""
+    """Whether the send has shown that no other member of the step is stored. A resend cannot show that."""
     problem: str = ""
     """Why the step's other members were not stored."""
 
@@ -96,6 +97,12 @@ class Succeeded(_BaseRecord, frozen=True, kw_only=True):
 
 class Blocked(_BaseRecord, frozen=True, kw_only=True):
     """Records that a worker could not send the present step, and has left the flow to other workers."""
+
+    problem: str
+
+
+class Waiting(_BaseRecord, frozen=True, kw_only=True):
+    """Records that a worker could send the flow's next calls, but that their queue is full."""
 
     problem: str
 
@@ -132,13 +139,14 @@ class Aborted(_BaseRecord, frozen=True, kw_only=True):
 
 
 JournalRecord = (
-    Intent | Sent | Succeeded | Blocked | Unrecorded | Died | Reported | Retried | Aborted
+    Intent | Sent | Succeeded | Blocked | Waiting | Unrecorded | Died | Reported | Retried | Aborted
 )
 
 
 class OpenIntent(NamedTuple):
     """A send whose outcome is in doubt: the times of the first and last `Intent` without a complete `Sent`."""
 
+    members: list[int]
     window: float
     first_at: float
     last_at: float
@@ -166,7 +174,7 @@ class FlowState:
         """Add a record that was appended at this time."""
         match record:
             case Intent():
-                first = self.intent or OpenIntent(record.window, at, at)
+                first = self.intent or OpenIntent(record.members, record.window, at, at)
                 self.intent = first._replace(last_at=at)
             case Sent():
                 self.placed |= record.jobs.receipts()
@@ -183,6 +191,9 @@ class FlowState:
             case Blocked():
                 self.problem = record.problem
                 self.blocked_since = self.blocked_since or at
+            case Waiting():
+                self.problem = record.problem
+                self.blocked_since = None
             case Unrecorded():
                 self.unrecorded_since = at
             case Died():
@@ -195,6 +206,9 @@ class FlowState:
                 self._retry(record)
             case Aborted():
                 self.is_aborted = True
+                self.problem = ""
+        if self.intent is not None and not self.unsent(self.intent.members):
+            self.intent = None
 
     def _retry(self, record: Retried) -> None:
         for member in record.resend:

@@ -37,6 +37,7 @@ from raftq.calls.flows.state import (
     Retried,
     Succeeded,
     Unrecorded,
+    Waiting,
 )
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.client.client import BaseClient
@@ -44,7 +45,7 @@ from raftq.client.consuming.settle import sendable
 from raftq.client.results import MessageStatus
 from raftq.client.waiting import MessageWaits
 from raftq.endings import REJECTED
-from raftq.errors import AccessDenied, Conflict, MessageTooLarge, RaftqError
+from raftq.errors import AccessDenied, Conflict, MessageTooLarge, QueueFull, RaftqError
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.flows.endings import (
@@ -182,7 +183,7 @@ class FlowRunner:
 
     async def _pause(self, pauses: Iterator[float]) -> None:
         with self._lease.idle():  # The worker may take other flows meanwhile.
-            await asyncio.sleep(next(pauses))
+            await asyncio.sleep(min(next(pauses), self._services.look_seconds))
 
     async def _advance(self) -> None:
         self._records.end()  # Another worker may have sent the step before the scan began.
@@ -251,17 +252,30 @@ class FlowRunner:
         elif journal.state.intent is None and len(journal.state.unsent(members)) == len(members):
             await self._records.begin(self._plan.calls[members.start : members.stop])
 
-        async def send() -> None:
-            if not journal.state.is_aborted and (unsent := journal.state.unsent(members)):
-                await self._calls.send_step(step, unsent)
-
         try:
-            await self._send_with_retries(send)
+            while journal.state.unsent(members) and not journal.state.is_aborted:
+                await self._send_with_retries(partial(self._send_part, step, members))
+                if journal.state.unsent(members) and journal.state.intent is None:
+                    await self._wait_for_space(step)
         except CannotSend as error:
             raise _FlowFailed(f"step {step + 1} cannot be sent: {error}") from None
 
+    async def _send_part(self, step: int, members: range) -> None:
+        # A queue can stay full for longer than the results of the earlier parts last (rule 2).
+        if now(self._client) - self._checked_at >= self._services.look_seconds:
+            await self._record_ended(step)
+        await self._calls.send_part(step, members)
+
+    async def _wait_for_space(self, step: int) -> None:
+        """Let some of the members end, so that the next part is not tiny. Other jobs may free space first."""
+        rest = await self._record_ended(step)
+        if rest.unfinished:
+            seconds = min(_RETRY_SECONDS.limit, self._services.look_seconds)
+            await self._wait_for_middle(rest.unfinished, seconds)
+
     async def _send_with_retries(self, send: Callable[[], Awaitable[None]]) -> None:
         """Retry `send` through a full queue or an outage; other errors go by rule 4. Raises: CannotSend, Requeue."""
+        journal = self._journal
         pauses = _RETRY_SECONDS.pauses()
         while True:
             try:
@@ -269,9 +283,11 @@ class FlowRunner:
             except Unsent as unsent:
                 if not unsent.error.retriable:
                     await self._leave_to_others(str(unsent))
+                if isinstance(unsent.error, QueueFull) and journal.state.problem != str(unsent):
+                    await journal.append(Waiting(problem=str(unsent)))
             await self._pause(pauses)
-            await self._journal.read()  # It may have an abort.
-            await self._lease.confirm()
+            if await journal.is_outdated():  # It may have an abort.
+                raise _RereadJournal
 
     async def _leave_to_others(self, problem: str) -> None:
         journal = self._journal
@@ -385,13 +401,17 @@ class FlowRunner:
         self._last_result = outcomes.get(len(self._plan.calls) - 1, self._last_result)
 
     async def _wait_for_some(self, unfinished: Sequence[FlowMember]) -> None:
-        """Wait for the middle member. Whether they run in order or in reverse, half have ended by then."""
+        if not await self._wait_for_middle(unfinished, self._services.look_seconds):
+            raise _RereadJournal
+
+    async def _wait_for_middle(self, unfinished: Sequence[FlowMember], seconds: float) -> bool:
+        """Return whether the middle member has ended in time. In order or in reverse, half have ended by then."""
         member = unfinished[len(unfinished) // 2]
         with self._lease.idle(member), suppress(TimeoutError):
-            async with asyncio.timeout(self._services.look_seconds):
+            async with asyncio.timeout(seconds):
                 await self._services.waits.finished(member.queue, member.receipt)
-                return
-        raise _RereadJournal
+                return True
+        return False
 
     # --- The three ends ----------------------------------------------------------------------
 
@@ -438,20 +458,28 @@ class FlowRunner:
 
     async def _end_aborted(self, step: int, members: range) -> None:
         journal = self._journal
-        if journal.state.intent is not None and (unsent := journal.state.unsent(members)):
-            with suppress(CannotSend):  # Nobody can learn where those calls are.
-                await self._send_with_retries(partial(self._calls.send_step, step, unsent))
-        await self._require_grants(self.members())
-        try:
-            await stop_members(journal, self._plan)
-        except AccessDenied as error:
-            log.warning("cannot stop the jobs of an aborted flow: %s", escape(describe(error)))
+        with suppress(CannotSend):  # Nobody can learn where those calls are.
+            while journal.state.intent is not None:
+                await self._send_with_retries(partial(self._locate_part, step, members))
+        await self._stop_members()
         while unfinished := await self._unfinished():
             await self._wait_for_some(unfinished)
         await self._client.nack([self._lease.message], delay=_CANCEL_SECONDS, count=False)
         flow = journal.flow
         await self._client.cancel(flow.queue, [(flow.partition, flow.offset)], ready=True)
         log.info("the flow %s is aborted", escape(str(flow)))
+
+    async def _locate_part(self, step: int, members: range) -> None:
+        """Resend calls that are in doubt. The known members are stopped first: they may fill the queue."""
+        await self._stop_members()
+        await self._calls.send_part(step, members)
+
+    async def _stop_members(self) -> None:
+        await self._require_grants(self.members())
+        try:
+            await stop_members(self._journal, self._plan)
+        except AccessDenied as error:
+            log.warning("cannot stop the jobs of an aborted flow: %s", escape(describe(error)))
 
     async def _unfinished(self) -> list[FlowMember]:
         members = self.members()

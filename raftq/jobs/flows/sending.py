@@ -10,25 +10,28 @@ Rules:
    could otherwise use the worker's grants on any queue.
 2. A worker confirms that it still has the flow before each send. A worker that was paused for longer than
    the dedup window would otherwise repeat what its successor has sent.
-3. Nothing is sent to a queue that is full and accepts nothing. Such a send would wait for the client's
-   timeout, hold up a stopping worker, and leave its step in doubt.
+3. A queue with a size limit gets a step in parts that fit. A send that waits for space holds up an abort
+   and a stopping worker, and leaves its calls in doubt.
 """
 
 import asyncio
 import hashlib
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from itertools import accumulate
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from raftq.calls.flows.journal import FlowJournal, now
-from raftq.calls.flows.plan import FLOW_TASK, FlowPlan
+from raftq.calls.flows.plan import FLOW_TASK, FlowPlan, PlannedCall
 from raftq.calls.flows.state import Intent, MemberReceipts, Sent, seconds_to_resend
 from raftq.calls.format import InFlow
 from raftq.client import tracing
 from raftq.client.borrowed_keys import check_key
 from raftq.client.client import BaseClient
 from raftq.client.ports import SECOND_US
+from raftq.client.producing.outgoing import BATCH_SHARE
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.errors import (
@@ -86,7 +89,7 @@ class TargetQueues:
         self._tasks = tasks
         self._grants: dict[str, CachedPermission] = {}
         self._stored: dict[str, int] = {}
-        """How many messages each queue with a limit had ever stored when it was last checked."""
+        """How many messages each queue with a limit had ever stored when it was last checked, with the part sent then."""
 
     async def check(self, names: Iterable[str], plan: FlowPlan) -> dict[str, QueueSummary]:
         """Return these queues as they are now, if the worker can send to them. Raises: CannotSend, Unsent."""
@@ -118,24 +121,41 @@ class TargetQueues:
         if name in plan.encrypted_queues and not queue.config.get("encrypted"):
             raise CannotSend(f"the queue {queue.name!r} is no longer encrypted")
         check_key(self._client, queue)
-        if queue.config.get("max_messages") and queue.config.get("overflow", "reject") == "reject":
-            await self._check_capacity(queue.name)
         return queue
 
-    async def _check_capacity(self, name: str) -> None:
-        """Refuse a full queue that has accepted nothing since the last check (rule 3). Raises: RaftqError.
-
-        If other senders get their messages in, this send must compete with them.
-        """
+    async def count_fitting(self, queue: QueueSummary, calls: Sequence[PlannedCall]) -> int:
+        """Return how many of these calls to send now, which is at least one (rule 3). Raises: CannotSend, Unsent."""
+        count = len(calls)
+        if queue.config.get("overflow", "reject") != "reject":
+            return count
+        if bytes_max := queue.config.get("max_bytes"):  # A sender cannot see how many are free.
+            totals = list(accumulate(len(call.body) for call in calls))
+            count = max(bisect_right(totals, bytes_max // BATCH_SHARE), 1)
+        if not queue.config.get("max_messages"):
+            return count
         try:
-            queue = await self._client.describe_queue(name)
+            return await self._limit_to_space(queue.name, count)
         except QueueNotFound:
-            return  # The send creates it again.
+            return 1  # The send creates it again.
+        except RaftqError as error:
+            raise send_error(error) from error
+
+    async def _limit_to_space(self, name: str, count: int) -> int:
+        """Return how many of `count` messages the queue takes. Raises: QueueFull, or another RaftqError."""
+        queue = await self._client.describe_queue(name)
+        limit = queue.config.get("max_messages")
+        if not limit:
+            return count
+        space = max(limit - queue.depth, 0)
         stored = sum(partition.next_offset for partition in queue.partitions)
-        stands_still = self._stored.get(name, stored) == stored
-        self._stored[name] = stored
-        if stands_still and 0 < queue.config.get("max_messages", 0) <= queue.depth:
+        if stored > self._stored.get(name, stored):
+            # Other senders would take all the space that becomes free, unless this send waits too.
+            space = max(space, limit // BATCH_SHARE, 1)
+        count = min(count, space)
+        self._stored[name] = stored + count
+        if not count:
             raise QueueFull(f"the queue {name!r} is full")
+        return count
 
 
 def send_error(error: RaftqError) -> CannotSend | Unsent:
@@ -157,27 +177,33 @@ class FlowCalls:
         self._lease = lease
         self._headers = tracing.continuing(lease.message.headers) | (plan.headers or {}) or None
 
-    async def send_step(self, step: int, members: Sequence[int]) -> None:
-        """Send these members, and record their receipts."""
-        names = (self._plan.calls[member].queue for member in members)
-        queues = await self._targets.check(names, self._plan)
+    async def send_part(self, step: int, members: range) -> None:
+        """Send the step's members that are in doubt, or else the unsent ones that fit. Record their receipts."""
+        state, calls = self._journal.state, self._plan.calls
+        unsent = state.unsent(members if state.intent is None else state.intent.members)
+        queues = await self._targets.check((calls[member].queue for member in unsent), self._plan)
+        part = []
+        for name, queue in queues.items():
+            own = [member for member in unsent if calls[member].queue == name]
+            count = await self._targets.count_fitting(queue, [calls[member] for member in own])
+            part += own[:count]
         # The lease is this worker's delivery of the flow. A stopping worker lets this send finish.
-        await self._lease.to_the_end(self._send_step(step, members, queues))
+        await self._lease.to_the_end(self._send_part(step, part, queues))
 
-    async def _send_step(
-        self, step: int, members: Sequence[int], queues: dict[str, QueueSummary]
+    async def _send_part(
+        self, step: int, members: list[int], queues: dict[str, QueueSummary]
     ) -> None:
         window = min(queue.config["dedup_window_us"] for queue in queues.values()) / SECOND_US
         journal = self._journal
         if self._may_have_lost_records() and self._age() > window / 2:
             raise CannotSend(_JOURNAL_LOST)
         is_resend = journal.state.intent is not None
-        await journal.append(Intent(window=window))
+        await journal.append(Intent(members=members, window=window))
         seconds = None
         if is_resend:
             await journal.read()  # Only a read has the times of the cluster's clock.
             intent = journal.state.intent
-            if intent is None or journal.state.unsent(members) != list(members):
+            if intent is None or journal.state.unsent(members) != members:
                 return  # Another worker has gone on.
             seconds = seconds_to_resend(intent, window)
             if not seconds:
@@ -190,11 +216,11 @@ class FlowCalls:
                 for name, queue in queues.items()
             )
         problems = [error for found in errors for error in found]
-        are_refused = not is_resend and all(each.outcome == "not_applied" for each in problems)
+        is_complete = not is_resend and all(each.outcome == "not_applied" for each in problems)
         await journal.append(
             Sent(
                 jobs=MemberReceipts.of(receipts),
-                is_complete=not problems or are_refused,
+                is_complete=is_complete,
                 problem=describe(problems[0]) if problems else "",
             )
         )
@@ -248,6 +274,7 @@ class FlowCalls:
         planned = self._plan.on_failure
         assert planned is not None
         queues = await self._targets.check([planned.queue], self._plan)
+        await self._targets.count_fitting(queues[planned.queue], [planned])
         death = f"{planned.call.id}/{self._journal.state.retries}"
         call_id = hashlib.sha256(death.encode(errors="backslashreplace")).hexdigest()[:32]
         call = replace(planned.call, id=call_id)
