@@ -401,3 +401,15 @@ def test_a_crash_leaves_only_one_part_of_a_slow_step_in_doubt(monkeypatch):
         world.until(lambda: stops, 60)
         scenario.restart("w1")
         scenario.run(scenario.expect_success(0, job))
+
+
+def test_a_flow_soon_passes_many_workers_that_lack_its_queue(monkeypatch):
+    with simulated(12, monkeypatch) as (world, scenario):
+        job = scenario.run(scenario.start_flow(0, [1]))
+        declared = iter([set()] * 30)
+        tasks = scenario.jobs._tasks
+        monkeypatch.setattr(tasks, "declared_queues", lambda: next(declared, {"default"}))
+        scenario.start_worker("w1")
+        world.until(lambda: scenario.succeeded, 20)
+        assert not list(declared)
+        scenario.run(scenario.expect_success(0, job))

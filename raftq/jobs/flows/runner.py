@@ -68,7 +68,9 @@ from raftq.worker.logs import describe, escape, log
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=15.0)
 _LEFT_SECONDS: Final = Backoff(first=0.1, limit=30.0)
-"""How long a flow that is left to other workers stays in its queue, by the number of its deliveries."""
+"""How long a flow that is left to other workers stays in its queue."""
+_BLOCKED_SHARE: Final = 1 / 32
+"""A blocked flow's pauses grow slowly, because it may pass many workers that lack its queue (rule 4)."""
 _CANCEL_SECONDS: Final = 30.0
 """An aborted plan waits this long in its queue, so that no worker takes it before it is cancelled."""
 _OUTCOME_SECONDS: Final = Backoff(first=0.02, limit=5.0)
@@ -297,7 +299,7 @@ class FlowRunner:
         blocked_seconds = now(self._client) - journal.state.blocked_since
         if blocked_seconds >= self._services.unknown_task_timeout:
             raise CannotSend(problem)
-        raise left_to_others(self._lease, problem)
+        raise Requeue(_LEFT_SECONDS.after(blocked_seconds * _BLOCKED_SHARE), problem)
 
     async def _record_earlier_successes(self, step: int, members: Sequence[int]) -> None:
         """Keep a retry from repeating a call that has succeeded where the journal could not see it."""
