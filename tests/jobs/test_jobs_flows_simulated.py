@@ -413,3 +413,30 @@ def test_a_flow_soon_passes_many_workers_that_lack_its_queue(monkeypatch):
         world.until(lambda: scenario.succeeded, 20)
         assert not list(declared)
         scenario.run(scenario.expect_success(0, job))
+
+
+def test_the_resend_of_an_aborted_flow_starts_no_call(monkeypatch):
+    with simulated(13, monkeypatch) as (world, scenario):
+        stops = stop_at(monkeypatch, Intent, is_after=True)
+        job = scenario.run(scenario.start_flow(0, [3, 1]))
+        scenario.start_worker("w1")
+        world.until(lambda: stops, 60)
+        scenario.workers["w1"].kill()
+        assert not scenario.run(job.abort(0))
+        stop_at(monkeypatch, Sent, is_after=True)
+        scenario.start_worker("w1")
+        assert scenario.run(job.wait(None)).status.reason == "cancelled"
+        assert not scenario.started
+
+
+def test_an_abort_finds_an_unrecorded_send_that_nearly_fills_its_queue(monkeypatch):
+    with simulated(14, monkeypatch, max_messages=4) as (world, scenario):
+        stops = stop_at(monkeypatch, Sent, is_after=False)
+        job = scenario.run(scenario.start_flow(0, [3, 1], delay=600))
+        scenario.start_worker("w1")
+        world.until(lambda: stops, 60)
+        scenario.workers["w1"].kill()
+        assert not scenario.run(job.abort(0))
+        scenario.start_worker("w1")
+        assert scenario.run(job.wait(20)).status.reason == "cancelled"
+        assert scenario.run(scenario.client.describe_queue("default")).depth == 0
