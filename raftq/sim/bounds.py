@@ -23,7 +23,7 @@ BEYOND_BOUNDS: Final = 40
 
 _SMALL_VALUES: Final[Mapping[str, tuple[int, ...]]] = {
     "limits.MAX_SUBSCRIBE_RANGES": (8, 16),
-    "queue.state.join_room._MEASURED_SPANS": (4, 16),
+    "queue.state.join_capacity._MEASURED_SPANS": (4, 16),
     "queue.administration.operations.SORTED_AT_ONCE": (2, 32),
     "queue.administration.operations._JOINED_AT_ONCE": (3, 8),
     "queue.administration.tick.STEP_WORK": (16, 32),
