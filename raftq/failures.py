@@ -16,7 +16,7 @@ HANDLER_DIED: Final = "the handler's process "
 """Begins the error of an attempt whose process ended while its worker lived on."""
 WORKER_DIED: Final = "its worker died during its last attempt"
 """The error with which the next worker rejects a job, without running it, when crashes have used up its attempts."""
-_GIVEN_UP: Final = " (given up: its on_failure is enqueued)"
+_GIVEN_UP: Final = ": given up, and its on_failure is enqueued"
 """Ends the error of a job that only waits for its expiry. A run now would follow its own `on_failure`."""
 
 
