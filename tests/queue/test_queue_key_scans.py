@@ -177,6 +177,14 @@ def test_a_scanned_backlog_is_decoded_in_short_steps():
     assert work(1_100) < 2 * work(150)
 
 
+def test_an_unscanned_reminder_is_not_reported_as_the_oldest_ready_message():
+    world = DeepWorld("key")
+    world.send(3, due=world.scattered(DAY))
+    assert world.partition().statuses[0].first_ready is None
+    [ready] = world.send()
+    assert world.partition().statuses[0].first_ready == ready
+
+
 def test_a_small_send_needs_no_tick():
     world = ordered(priorities=2)
     world.publish(50, keys=distinct(50))

@@ -47,7 +47,7 @@ class SubscriptionStats(NamedTuple):
 
 HOLDERS_MAX: Final = 8
 _SEARCHED_MAX: Final = 500
-"""The most retries, or earlier messages of its key, that are searched for what blocks a message."""
+"""The most retries, scheduled ranges or earlier messages of a key that one status searches."""
 
 
 class SessionInFlight(NamedTuple):
@@ -157,8 +157,25 @@ def _describe(subscription: Subscription) -> SubscriptionStats:
     )
 
 
+def _first_ready(partition: Partition, subscription: Subscription) -> int | None:
+    """Return the lowest ready offset, or a lower bound after a long search.
+
+    A queue ordered by key cannot tell which of its unscanned messages are due, so its oldest may be scheduled.
+    """
+    offset = subscription.ready_queue.oldest()
+    if offset is None or not subscription.ready_queue.messages:
+        return None
+    for _ in range(_SEARCHED_MAX):
+        due = partition.timers.scheduled.waiting.first_missing(offset)
+        if due == offset:
+            break
+        offset = subscription.finished.first_missing(due)
+    return offset if offset < partition.next_offset else None
+
+
 def _status(partition: Partition, subscription: Subscription) -> SubscriptionStatus:
-    first, delayed = subscription.ready_queue.oldest(), subscription.delayed.first()
+    first = _first_ready(partition, subscription)
+    delayed = subscription.delayed.first()
     dues = [] if delayed is None else [delayed[0]]
     scheduled = partition.timers.scheduled.first()
     if scheduled is not None and subscription.delayed_messages:
