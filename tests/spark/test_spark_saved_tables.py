@@ -302,6 +302,13 @@ def test_tables_follow_a_directory_that_is_shared_later(simple, tmp_path):
     assert stat.S_IMODE(own.stat().st_mode) == 0o600, "a link is not followed"
 
 
+def test_tables_are_private_again_once_their_directory_is_not_group_writable(simple, tmp_path):
+    for mode, access in ((0o770, SHARED), (0o750, PRIVATE)):
+        tmp_path.chmod(mode)
+        run(simple.root, tables=tmp_path)
+        assert access_in(tmp_path) == access
+
+
 def test_tables_in_s3(simple, s3):
     expected, replayed = run(simple.root, tables=s3)
     result = CliRunner().invoke(app, ["analyze", str(simple.root), "--tables", s3, "--json"])

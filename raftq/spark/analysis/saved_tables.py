@@ -16,6 +16,10 @@ Rules:
 4. Only files that have such a name, with this archive's ARCHIVE, are deleted.
 5. A group's newest interval gets another DIGEST as it grows. Its earlier files are deleted before the new
    ones are written, or a query would count their rows twice.
+6. The tables of release 0.7.0 stay until their interval is saved again. Otherwise a report on one day would
+   take all earlier days away from queries.
+7. Tables that release 0.7.0 has begun are never shared. They were private in any directory, and that release
+   itself created a group-writable one under a umask of 002.
 """
 
 import hashlib
@@ -37,6 +41,11 @@ from raftq.stores.s3_store import S3Store
 
 VERSION: Final = 3
 """Raise it whenever `event_tables` would give other rows or columns for the same entries."""
+
+_FORMER_VERSION: Final = 2
+"""That of release 0.7.0. Its tables serve queries, but no analysis."""
+_SHAREABLE: Final = b"These tables are shared if their directory is group-writable.\n"
+"""The contents of the marker. That of release 0.7.0 is empty."""
 
 _CHECKSUMS: Final = "_checksums"
 _ID_DIGITS: Final = 16
@@ -67,26 +76,40 @@ class SavedTables:
 
     @property
     def _marker(self) -> str:
-        """An empty file, by which an executor knows that it sees the driver's directory."""
+        """A file by which an executor knows that it sees the driver's directory."""
         return f"{_CHECKSUMS}/{self._prefix}"
 
     def _stem(self, part: IntervalPart) -> str:
+        return self._stem_in(self.version, part)
+
+    def _stem_in(self, version: int, part: IntervalPart) -> str:
         interval = part.interval
-        digest = _short_digest(self.version, part.start.index, part.last, interval.end.chain.hex())
+        digest = _short_digest(version, part.start.index, part.last, interval.end.chain.hex())
         return f"{self._prefix}-{part.group:04}-{interval.number:08}-{digest}"
+
+    def _former_stem(self, part: IntervalPart) -> str:
+        return self._stem_in(_FORMER_VERSION, part)
 
     def prepare(self, parts: Iterable[IntervalPart]) -> None:
         """Create the directory, and delete the tables of all but these parts."""
         if self._directory is not None:
             table_files.create_folders(self._directory, _FOLDERS)
-        current = set(map(self._stem, parts))
         own_files = list(self._own_files())
-        self._delete([file.name for file in own_files if file.stem not in current])
-        if not self._is_visible():
-            self._write(self._marker, b"")
-        if self._directory is not None:
+        present = {file.stem for file in own_files}
+        whole = {file.stem for file in own_files if file.name.endswith(".sha256")}
+        kept = set()
+        for part in parts:
+            stem = self._stem(part)
+            former = self._former_stem(part)
+            kept.add(former if former in whole and stem not in present else stem)
+        self._delete([file.name for file in own_files if file.stem not in kept])
+        marker = self._read(self._marker)
+        if marker is None:
+            marker = _SHAREABLE
+            self._write(self._marker, marker, may_share=True)
+        if self._directory is not None and marker == _SHAREABLE:
             names = [*_FOLDERS, self._marker, *(file.name for file in own_files)]
-            table_files.share_existing(self._directory, names)
+            table_files.update_sharing(self._directory, names)
 
     def delete_shorter_versions(self) -> None:
         """Keep only the longest version of an interval that two analyses have saved while it grew.
@@ -143,31 +166,39 @@ class SavedTables:
 
         Raises: InvalidArgument on a machine where no later analysis could find or delete the files.
         """
-        if not self._is_visible():
+        marker = self._read(self._marker)
+        if marker is None:
             raise InvalidArgument(
                 f"an executor does not see {self.store}; give --tables S3, or a shared directory, which "
                 "must be group-writable if executors run as another user"
             )
+        may_share = marker == _SHAREABLE
+        self._delete_former(part)
         stem = self._stem(part)
         files = []
         for folder, table in recorded._asdict().items():
             named = table.add_column(0, "queue_name", queue_names(table, names))
             files.append(parquet_bytes.encode(named, with_statistics=True))
-            self._write(f"{folder}/{stem}.parquet", files[-1])
-        self._write(f"{_CHECKSUMS}/{stem}.sha256", _checksum(stem, files))
+            self._write(f"{folder}/{stem}.parquet", files[-1], may_share=may_share)
+        self._write(f"{_CHECKSUMS}/{stem}.sha256", _checksum(stem, files), may_share=may_share)
 
-    def _is_visible(self) -> bool:
+    def _delete_former(self, part: IntervalPart) -> None:
+        stem = self._former_stem(part)
+        checksum = f"{_CHECKSUMS}/{stem}.sha256"
+        if self._read(checksum) is not None:
+            self._delete([*(f"{table}/{stem}.parquet" for table in EventTables._fields), checksum])
+
+    def _read(self, name: str) -> bytes | None:
         try:
-            self.store.read(self._marker)
+            return self.store.read(name)
         except (FileNotFoundError, PermissionError):
-            return False
-        return True
+            return None
 
-    def _write(self, name: str, data: bytes) -> None:
+    def _write(self, name: str, data: bytes, *, may_share: bool) -> None:
         if self._directory is None:
             self.store.write(name, data)
         else:
-            table_files.write(self._directory, name, data)
+            table_files.write(self._directory, name, data, may_share=may_share)
 
 
 def _short_digest(*fields: object) -> str:

@@ -25,26 +25,27 @@ def create_folders(directory: Path, folders: Iterable[str]) -> None:
         (directory / folder).mkdir(_PRIVATE_FOLDER, exist_ok=True)
 
 
-def share_existing(directory: Path, names: Iterable[str]) -> None:
-    """Share those of these files and folders that this user owns, if the directory is group-writable."""
+def update_sharing(directory: Path, names: Iterable[str]) -> None:
+    """Share those of these files and folders that this user owns, or stop sharing them, as the directory says."""
     group = _sharing_group(directory)
-    if group is None:
-        return
     for name in names:
         # It may be another user's, or deleted by now. It may also be a link that a member of the group
         # has put here, whose target must stay as it is.
         with suppress(OSError):
             descriptor = os.open(directory / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
             try:
-                _share(descriptor, group)
+                if group is None:
+                    _unshare(descriptor)
+                else:
+                    _share(descriptor, group)
             finally:
                 os.close(descriptor)
 
 
-def write(directory: Path, name: str, data: bytes) -> None:
+def write(directory: Path, name: str, data: bytes, *, may_share: bool) -> None:
     """Create or replace a file in one step. Its folder must exist."""
     path = directory / name
-    group = _sharing_group(directory)
+    group = _sharing_group(directory) if may_share else None
     # What a killed task leaves may hold keys. Its name tells whose it is, so it is deleted with its interval.
     descriptor, temporary = tempfile.mkstemp(".unfinished", f".{path.stem}.", path.parent)
     try:
@@ -62,6 +63,13 @@ def write(directory: Path, name: str, data: bytes) -> None:
 def _sharing_group(directory: Path) -> int | None:
     status = directory.stat()
     return status.st_gid if status.st_mode & stat.S_IWGRP else None
+
+
+def _unshare(descriptor: int) -> None:
+    """Undo `_share`. Any other permissions are the owner's own choice, and stay."""
+    mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
+    if mode in {_SHARED_FILE, _SHARED_FOLDER}:
+        os.fchmod(descriptor, mode & stat.S_IRWXU)
 
 
 def _share(descriptor: int, group: int) -> None:
