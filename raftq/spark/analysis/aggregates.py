@@ -16,7 +16,7 @@ dead letter or the analysis ends. Unlike a wait, that includes retries and the t
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftq.spark.analysis.queue_limits import LimitsChange
 
@@ -164,6 +164,10 @@ class Totals:
     """One of the errors that consumers reported."""
     tasks: Sequence["Totals"] = ()
     """The same figures by task, beginning with the worst. The `name` of each is that of its task."""
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        """Give defaults to the fields that the pickle of an earlier release lacks."""
+        vars(self).update(vars(Totals(name="", subscription="")), **state)
 
     @property
     def slo_share(self) -> float | None:
@@ -418,13 +422,13 @@ class CloseUp(NamedTuple):
     """The keys with the most late messages. They have only `detailed_timelines.KEY_FIELDS`."""
     errors: Mapping[str, Sequence[Bucket]]
     """The largest groups of errors. Their buckets have only `raised`."""
-    sessions: Mapping[int, Sequence[Bucket]]
+    sessions: Mapping[int, Sequence[Bucket]] = {}
     """The sessions with the most trouble. They have only `detailed_timelines.SESSION_FIELDS`."""
-    lives: Mapping[int, Stretch]
+    lives: Mapping[int, Stretch] = {}
     """From the first activity of each session to its last. It is empty if there were thousands."""
-    holds: Sequence[Hold]
+    holds: Sequence[Hold] = ()
     """The longest stuck deliveries."""
-    crashes: Sequence[Crash]
+    crashes: Sequence[Crash] = ()
     """The earliest crashes, in the order of time."""
     neighbors: Sequence[Neighbor] = ()
     """Only the worst episodes of an analysis have them."""

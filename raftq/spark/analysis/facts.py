@@ -60,6 +60,8 @@ class Facts:
     tasks: Mapping[str, TaskFacts] = field(default_factory=dict)
     limits: Sequence[ReachedLimit] = ()
     change: Change | None = None
+    is_known: bool = True
+    """False in a report that was pickled before release 0.8.0."""
 
     def __add__(self, other: "Facts") -> "Facts":
         """Add the facts of another subscription or period. `change` is dropped, because it does not add up."""
@@ -84,6 +86,8 @@ class Facts:
         )
 
     def sentences(self) -> list[str]:
+        if not self.is_known:
+            return []
         return [
             self.deliveries_sentence(),
             *self._task_sentences(),

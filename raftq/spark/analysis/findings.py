@@ -313,9 +313,9 @@ def _with_spike(problems: Sequence[Problem], spike: Problem) -> list[Problem]:
     return [*problems, spike]
 
 
-def _sessions(close_up: CloseUp, circumstances: Circumstances) -> frozenset[tuple[int, int]]:
+def _sessions(close_up: CloseUp, circumstances: Circumstances) -> list[tuple[int, int]]:
     groups = circumstances.own_groups
-    return frozenset((group, session) for group in groups for session in close_up.lives)
+    return sorted((group, session) for group in groups for session in close_up.lives)
 
 
 def _title(causes: Sequence[Cause]) -> str:

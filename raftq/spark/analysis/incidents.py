@@ -171,7 +171,7 @@ def _belong_together(first: Problem, second: Problem, margin: float) -> bool:
     begin_together = abs(ours.start - theirs.start) <= margin
     # Whatever is not over ends with the span.
     end_together = abs(ours.stop - theirs.stop) <= margin and not first.is_ongoing
-    share_consumers = not first.sessions.isdisjoint(second.sessions)
+    share_consumers = not set(first.sessions).isdisjoint(second.sessions)
     if _SEEN_AS.get(kind or "", kind) == _SEEN_AS.get(_kind(second) or "", _kind(second)):
         return begin_together or share_consumers or (end_together and kind is not None)
     return any(

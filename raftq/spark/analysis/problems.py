@@ -3,9 +3,9 @@
 A finding is about a period of time, or about the whole analyzed span.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Bucket, Stretch
@@ -41,6 +41,8 @@ class Problem:
     title: str
     explanation: str
     """The evidence for its causes, and its harm."""
+    text: str = field(init=False)
+    """The facts, and then the explanation."""
     count: int
     """How many messages or attempts it concerns."""
     facts: Facts = field(default_factory=Facts)
@@ -59,16 +61,18 @@ class Problem:
     """When it happened, even if it is about the whole span."""
     symptom: str = ""
     """For a finding about the whole span, an error or a reason that matches it with those of other queues."""
-    sessions: frozenset[tuple[int, int]] = frozenset()
+    sessions: Sequence[tuple[int, int]] = ()
     """The Raft group and the id of each consumer's session that was active during it."""
     parts: Sequence["Problem"] = ()
     """If one incident touched several subscriptions or recurred, the finding on each."""
     replay: ReplayCommand | None = None
 
-    @property
-    def text(self) -> str:
-        """The facts, and then the explanation."""
-        return " ".join([*self.facts.sentences(), self.explanation])
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "text", " ".join([*self.facts.sentences(), self.explanation]))
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        """Load a pickle. One from before release 0.8.0 has no facts, and its text is the explanation."""
+        vars(self).update({"explanation": state["text"], "facts": Facts(is_known=False), **state})
 
     @property
     def replay_command(self) -> str | None:
