@@ -369,3 +369,40 @@ def test_removed_messages_give_their_reason(findings_of):
     [finding] = findings_of(play)
     assert (finding["kind"], limits_of(finding)) == ("removed", ["message_ttl"])
     assert "4 expired" in finding["text"]
+
+
+@pytest.mark.parametrize(("first_wait", "kinds"), [(0, []), (30, ["slo_missed"])])
+def test_a_flow_that_passes_to_the_next_worker_has_not_waited_meanwhile(
+    findings_of, first_wait, kinds
+):
+    async def deploy(client, _machine):
+        await client.send("raftq-flows", b"plan")
+        await asyncio.sleep(first_wait)
+        flows = await client.receive("raftq-flows")
+        await asyncio.sleep(20)
+        await client.nack(flows, count=False)
+        await client.ack(await client.receive("raftq-flows"))
+
+    def play(site):
+        site.queue("raftq-flows")
+        site.spawn(deploy)
+
+    assert [each["kind"] for each in findings_of(play, until=60)] == kinds
+    [flows] = [each for each in findings_of.report["queues"] if each["name"] == "raftq-flows"]
+    assert flows["attempts"] == 2
+    assert flows["wait_seconds"]["max"] == pytest.approx(first_wait, abs=1)
+
+
+def test_an_aborted_job_was_cancelled_and_not_postponed(tmp_path):
+    async def abort_one_and_postpone_one(client, _machine):
+        aborted, _ = await client.send_many("jobs", [b"x", b"y"])
+        await client.nack(await client.receive("jobs", max_messages=2), delay=30, count=False)
+        await client.cancel("jobs", [aborted], ready=True)
+
+    def play(site):
+        site.queue("jobs")
+        site.spawn(abort_one_and_postpone_one)
+
+    _, report = played(play, tmp_path, until=10)
+    [endings] = [each.totals.endings for each in report.queues if each.totals.name == "jobs"]
+    assert (endings.given_back, endings.postponed) == (1, 1)

@@ -15,6 +15,8 @@ Rules:
    redrive would otherwise look like a burst of late messages in every subscription.
 4. A message that a consumer deletes (as in SQS) after its delivery has timed out has succeeded, and was being
    handled until then. It would otherwise seem to have been removed before anyone took it.
+5. Rule 2 does not hold for a flow (a multi-step workflow), which a stopping worker requeues in the same way.
+   After each deploy, every flow would otherwise seem to have waited for a worker since it was sent.
 """
 
 from typing import Final, NamedTuple
@@ -23,14 +25,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raftq.endings import COUNTED_AS_ACKED, OVERFLOW, TTL_EXPIRED, WITHDRAWALS
+from raftq.endings import CANCELLED, COUNTED_AS_ACKED, OVERFLOW, TTL_EXPIRED, WITHDRAWALS
 from raftq.failures import HANDLER_DIED, OVERDUE
+from raftq.flow_queues import holds_flows
 from raftq.spark.analysis import columns
 from raftq.spark.analysis.columns import coalesce, is_among, micros, only_where
 
 _COPIED: Final = (
     *("subscription", "queue", "partition", "offset", "key", "error", "reason", "session"),
-    *("is_first", "is_retry", "is_failed", "is_given_back"),
+    *("is_first", "is_retry", "is_failed"),
 )
 
 
@@ -55,7 +58,10 @@ def waits_of(periods: pa.Table, scope: AnalysisScope) -> pa.Table:
     is_attempt = ~np.isnan(delivered)
     # A message that was due before the source begins has waited at least since it was first seen.
     due = coalesce(micros(periods["due_at"]), micros(periods["due_by"]))
-    first_due = np.fmin(micros(periods["first_due_at"]), due)
+    names = _names(periods)
+    is_flow = is_among(names, list(filter(holds_flows, names.unique().to_pylist())))
+    first_due = np.where(is_flow, due, np.fmin(micros(periods["first_due_at"]), due))
+    is_given_back = _flags(periods, "is_given_back") & ~is_flow
     wait_end = coalesce(delivered, micros(periods["left_at"]))
     # A delayed message that is not due yet, or was removed before it was, has not waited.
     is_acked_late = is_among(periods["reason"], COUNTED_AS_ACKED)
@@ -70,7 +76,7 @@ def waits_of(periods: pa.Table, scope: AnalysisScope) -> pa.Table:
     is_last = is_acked | is_acked_late | (is_attempt & is_dead) | is_open | np.isnan(wait_end)
     left = np.where(is_attempt, ended, wait_end)
     follows = _follows_own_row(periods)
-    endings = _endings(periods, is_attempt)
+    endings = _endings(periods, is_attempt, follows)
     began = micros(periods["began_at"])
     finished = only_where(is_last, coalesce(left, scope.complete_until))
     completion = np.maximum(left - micros(periods["message_due_at"]), 0)
@@ -93,14 +99,15 @@ def waits_of(periods: pa.Table, scope: AnalysisScope) -> pa.Table:
     }
     return columns.with_columns(
         periods.select(_COPIED),
-        name=_names(periods),
+        name=names,
         task=periods["task"].fill_null(""),
         outcome=pc.if_else(is_attempt, outcome, None),
         is_attempt=is_attempt,
         is_dead=is_dead,
         is_last=is_last,
         is_earlier=delivered < scope.since,
-        is_missed=(wait > scope.slo) & ~np.asarray(periods["is_given_back"], bool),
+        is_missed=(wait > scope.slo) & ~is_given_back,
+        is_given_back=is_given_back,
         is_late=finished - began > scope.slo,
         is_waiting=has_waited & np.isnan(wait_end),
         is_removed=is_removed,
@@ -113,7 +120,9 @@ def waits_of(periods: pa.Table, scope: AnalysisScope) -> pa.Table:
     )
 
 
-def _endings(periods: pa.Table, is_attempt: np.ndarray) -> dict[str, np.ndarray]:
+def _endings(
+    periods: pa.Table, is_attempt: np.ndarray, follows: np.ndarray
+) -> dict[str, np.ndarray]:
     """The flags for the fields of `aggregates.Endings` that tell how the row's own attempt ended."""
     errors = periods["error"].fill_null("")
     has_handler_died = np.asarray(pc.starts_with(errors, HANDLER_DIED), bool)
@@ -123,6 +132,8 @@ def _endings(periods: pa.Table, is_attempt: np.ndarray) -> dict[str, np.ndarray]
     is_lost = _flags(periods, "is_lost") | has_handler_died
     is_harmless_nack = is_among(periods["outcome"], ["nacked"]) & ~_flags(periods, "is_failed")
     is_raised = _flags(periods, "is_failed") & ~is_timed_out & ~is_lost
+    # A worker ends an aborted job by a nack with a delay, during which it cancels the job.
+    is_cancelled_next = np.roll(follows & is_among(periods["reason"], [CANCELLED]), -1)
     return {
         "is_acked": is_acked,
         "is_raised": is_raised,
@@ -130,7 +141,7 @@ def _endings(periods: pa.Table, is_attempt: np.ndarray) -> dict[str, np.ndarray]
         "is_lost": is_lost,
         "is_returned": is_attempt & ~(is_acked | is_raised | is_timed_out | is_lost | is_held),
         "is_held": is_held,
-        "is_postponed": is_harmless_nack & ~_flags(periods, "is_given_back"),
+        "is_postponed": is_harmless_nack & ~_flags(periods, "is_given_back") & ~is_cancelled_next,
         "is_overdue": is_raised & np.asarray(pc.match_substring(errors, OVERDUE), bool),
         "is_at_limit": _flags(periods, "is_at_limit"),
     }
