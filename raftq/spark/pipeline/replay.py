@@ -23,6 +23,7 @@ from raftq.client.results import SubscriptionCounts
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.filters import encode_filter
+from raftq.flow_queues import holds_flows
 from raftq.limits import SECOND
 from raftq.queue_options import DELIVERY_OPTIONS, STORED, options_of
 from raftq.spark import tasks as spark_tasks
@@ -319,7 +320,9 @@ def _play_consumers(
     notes = [*report.notes, *attempts.notes, *_doubts(fleet, target, settings.recorded_slots)]
     notes += [note for result in results for note in result.notes]
     if unconsumed := recording.queues.keys() - weights.keys():
-        reason = "had no deliveries" + " or got no slots" * bool(settings.slots.queues)
+        reason = "had no deliveries"
+        if settings.slots.queues or any(map(holds_flows, unconsumed)):
+            reason += " or got no slots"
         notes.append(f"no consumers were played for {_listed(unconsumed)}, which {reason}")
     report = replace(report, subscriptions=subscriptions, notes=notes)
     if not settings.verify:

@@ -20,6 +20,7 @@ from pyspark import StorageLevel
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as sql
 
+from raftq.endings import CANCELLED
 from raftq.errors import InvalidArgument
 from raftq.spark.analysis.history import History, read_history
 from raftq.spark.connection import Connection
@@ -318,7 +319,8 @@ def _with_unhandled_outcomes(history: History) -> DataFrame:
 
     Otherwise the time in a prefetch buffer, or a whole visibility timeout, would count as a handling time.
     """
-    attempt_columns = ["queue", "subscription", "partition", "offset", "delivery"]
+    message_columns = ["queue", "subscription", "partition", "offset"]
+    attempt_columns = [*message_columns, "delivery"]
     # A message is given back by a nack that counts no failure, as from a prefetch buffer.
     is_unhandled = sql.col("event").isin(EXPIRED, REQUEUED) | sql.col("is_given_back")
     unhandled = (
@@ -326,15 +328,24 @@ def _with_unhandled_outcomes(history: History) -> DataFrame:
         .groupBy(*attempt_columns)
         .agg(sql.count_if(sql.col("due_at") > sql.col("log_time")).alias("delays"))
     )
+    # A worker ends an aborted job by a nack with a delay, during which it cancels the job.
+    cancelled = (
+        history.waiting.where(sql.col("reason") == CANCELLED)
+        .select(*message_columns, sql.lit(True).alias("is_cancelled"))
+        .distinct()
+    )
     outcome = sql.col("outcome")
+    is_postponed = (outcome == NACKED) & (sql.col("delays") > 0)
     exact_outcome = (
         sql.when(sql.col("delays").isNull(), outcome)
         .when(outcome == DEAD, ABANDONED)
-        .when((outcome == NACKED) & (sql.col("delays") > 0), EXPIRED)
+        .when(is_postponed & sql.col("is_cancelled"), NACKED)
+        .when(is_postponed, EXPIRED)
         .when(outcome == NACKED, GIVEN_BACK)
         .otherwise(outcome)
     )
     joined = history.attempts.join(unhandled, attempt_columns, "left")
+    joined = joined.join(cancelled, message_columns, "left")
     return joined.withColumn("outcome", exact_outcome)
 
 

@@ -6,6 +6,7 @@ always settles the message, because a replay ends only when the subscription is 
 | in the recording                                  | in the script                                    |
 |---------------------------------------------------|--------------------------------------------------|
 | acked, nacked or dead-lettered by a handler       | the same, after its handling time                |
+| aborted while it ran                              | a nack after its handling time                   |
 | requeued, also from a prefetch buffer             | no step; the wait goes on                        |
 | expired, or postponed                             | a nack after the typical handling time           |
 | dead-lettered when it expired or was requeued     | a reject after the typical handling time         |

@@ -13,6 +13,7 @@ from fractions import Fraction
 from typing import Final
 
 from raftq.errors import InvalidArgument
+from raftq.flow_queues import holds_flows
 from raftq.security.permissions import SEPARATOR, split_pattern
 from raftq.spark.pipeline.consumers.slots import SLOTS_MAX
 
@@ -84,7 +85,9 @@ class SlotCounts:
 
 
 def _names_of(queue: str, subscription: str) -> tuple[str, ...]:
-    return f"{queue}{SEPARATOR}{subscription}", queue, OTHERS
+    names = (f"{queue}{SEPARATOR}{subscription}", queue)
+    # A flow (a multi-step workflow) takes no slot of a worker, but would block a played one for its whole life.
+    return names if holds_flows(queue) else (*names, OTHERS)
 
 
 def _amount(given: object, argument: str, *, has_multiples: bool) -> int | Fraction:
