@@ -140,6 +140,13 @@ def test_a_repeated_restore_leaves_revoked_grants_revoked(new, saved):
     assert not new.call(lambda shop: shop.whoami(), "shop").grants
 
 
+def test_a_namesake_with_the_quota_of_an_unfinished_restore_gets_no_grants(new, saved):
+    new.add_user("shop")
+    new.call(lambda admin: admin.set_quota("shop", queues=2))
+    assert restored(new, saved).users == []
+    assert not new.call(lambda shop: shop.whoami(), "shop").grants
+
+
 def test_only_an_administrator_names_a_creator(new):
     new.add_user("shop", manage="*")
     fields = {"name": "q", "config": {}, "creator": "admin"}
