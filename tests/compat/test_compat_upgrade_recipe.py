@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 from compat_processes import SEVENTH
-from support.recipes import NODES, Site, follow, needs_programs, place_order
+from support.recipes import NODES, Site, blocks_of, follow, needs_programs, place_order
 from support.waiting import until
 
 import raftq
@@ -41,6 +41,14 @@ def test_both_ways_back_keep_what_was_sent_after_the_upgrade(tmp_path, tree_of):
         until(lambda: release_and_level() == (raftq.__version__, 8))
         run("raftq send orders finished")
         charged = place_order(site["n1"])
+        site["n1"].run("echo processes = 1 >> /etc/raftq/node.toml")
+        run("raftq queue subscribe orders billing --filter type=paid")
+        run("raftq queue update-subscription orders billing --filter type=refunded")
+        # The changed filter must be refused in the first step, while the nodes still run.
+        _, back_up = blocks_of("upgrade.md#go-back-through-a-backup")[0]
+        assert "UnsupportedVersion" in site["n1"].run(f"{back_up.strip()} 2>&1 || true")
+        run("raftq queue unsubscribe orders billing")
+        run("raftq queue subscribe orders billing --filter type=refunded")
         follow(site, "upgrade.md#go-back-through-a-backup")
         site["n1"].run("sed -i s/cluster-1/cluster-2/ /etc/raftq/backup.env")
         follow(site, "deploy.md#start-the-services")
