@@ -11,7 +11,6 @@ Rules:
 
 import asyncio
 import secrets
-import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -21,7 +20,7 @@ from msgspec.structs import replace
 from raftq.calls.flows.plan import FLOW_TASK, FlowPlan, encode_plan
 from raftq.calls.format import Call
 from raftq.calls.job_logs import ApplicationInfo, lend_key
-from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
+from raftq.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG, create_command
 from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
@@ -43,11 +42,6 @@ _JOURNAL_OPTIONS: Final = {
     "max_message_bytes": MAX_MESSAGE_BYTES,
 }
 """The journal has no retention, because a flow or its dead letter can last for any time. Any result fits."""
-
-CREATE_FLAGS: Final = {
-    FLOWS_QUEUE: "--delivery-limit 0 --max-message-bytes 4MiB",
-    JOURNAL_LOG: "--retain log --index-keys --forget-keys --max-message-bytes 16MiB",
-}
 
 
 class FlowSender:
@@ -180,10 +174,10 @@ async def _provide(
     try:
         return await provide_queue(client, queue, options)
     except AccessDenied as error:
-        flags = CREATE_FLAGS[name] + (" --encrypted" if application.is_encrypted else "")
+        command = create_command(application.prefix, name, is_encrypted=application.is_encrypted)
         raise AccessDenied(
             f"this user may not use or create {queue!r}; an administrator can grant that, and run "
-            f"`raftq queue create {shlex.quote(queue)} {flags}`"
+            f"`{command}`"
         ) from error
 
 
