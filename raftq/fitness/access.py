@@ -104,7 +104,8 @@ def token_expiring(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
         text = f"Token {token['id']} of user {token['user']} {_expiry(token['expires_at'], now)}."
         create = remedies.raftq("user token create --expires-in 90d", token["user"])
         if token["expires_at"] <= now:
-            yield Risk(f"{text} Give its program a new one:", create)
+            advice = "If it is out of use, revoke it. Otherwise give its program a new one:"
+            yield Risk(f"{text} {advice}", create)
         else:
             revoke = remedies.raftq("user token revoke", token["id"])
             advice = "Replace it. To avoid an outage, give its program the new one between these two commands:"

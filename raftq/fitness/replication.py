@@ -16,6 +16,7 @@ from raftq.ids import METADATA_GROUP
 from raftq.placement.hosts import host_of, is_loopback
 from raftq.placement.plan import can_lose_one, metadata_voter_count
 from raftq.placement.quorum import QUARANTINED, Quorum
+from raftq.process_names import further_processes, split_process_name
 from raftq.text.plurals import abridged, counted
 
 _WAIT: Final = "cluster check --wait 10m"
@@ -60,7 +61,17 @@ def node_down(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
             text = f"Node {name} has started with an empty data directory. If the old one is lost:"
             yield Risk(text, remedies.raftq("cluster replace", name))
         elif name not in facts.up:
-            yield Risk(f"Node {name} is down or cut off. On {facts.hosts[name]}, run:", RESTART)
+            text = f"Node {name} is down or cut off. On {facts.hosts[name]}, run:"
+            yield Risk(text, _restart(name, facts, remedies))
+
+
+def _restart(name: str, facts: Facts, remedies: Remedies) -> str:
+    """Return the command that restarts a node. It also stops the other processes, which a quorum may need."""
+    first, _ = split_process_name(name)
+    processes = {first, *further_processes(first, facts.hosts)}
+    if any(facts.hosts.get(each) == facts.hosts[name] for each in processes & facts.up):
+        return f"{remedies.raftq('cluster wait-to-stop', first)} && {RESTART}"
+    return RESTART
 
 
 def replica_behind(facts: Facts, remedies: Remedies) -> Iterator[Risk]:

@@ -51,8 +51,8 @@ def commands_in(remedy, **variables):
 class Site(Growing):
     """A cluster that the command line reaches. `hosts` and `racks` have a letter for each node."""
 
-    def __init__(self, hosts="abc", racks="", **config):
-        names = [f"n{number + 1}" for number in range(len(hosts))]
+    def __init__(self, hosts="abc", racks="", names=(), **config):
+        names = names or [f"n{number + 1}" for number in range(len(hosts))]
         super().__init__(*names, start=False, **config)
         self.hosts = dict(zip(names, hosts, strict=True))
         self.racks = dict(zip(names, racks, strict=False))
@@ -344,6 +344,41 @@ def test_an_expired_or_expiring_token_is_replaced(start, seconds):
     site.run(2)
     site.fix("token_expiring")
     assert site.found() == []
+
+
+def test_an_expired_token_outlasts_the_new_ones_of_others_but_blocks_none(start, monkeypatch):
+    def create(digit, user):
+        request = ops.CREATE_TOKEN(
+            id="rqt_" + digit * 16, user=user, verifier=verifier(), expires_in=SECOND
+        )
+        site.do(lambda client: client._call(request))
+        site.run(2)
+
+    def locked_out():
+        facts = site.do(lambda client: client._call(ops.CLUSTER_FACTS()))
+        return sorted(token["user"] for token in facts["tokens"])
+
+    site = start("a", admin_verifier=verifier())
+    site.apply([["user", "create", "shop", "--no-password"]])
+    create("a", "shop")
+    create("0", "admin")  # This is the id of a dashboard login.
+    assert locked_out() == ["shop"]
+    monkeypatch.setattr("raftq.metadata.users.MAX_CREDENTIALS_PER_USER", 1)
+    create("b", "admin")
+    assert "admin" in locked_out()
+    site.apply([["user", "token", "revoke", "rqt_" + "b" * 16]])
+    assert "admin" not in locked_out()
+
+
+def test_the_restart_for_one_process_waits_until_the_others_can_stop(start):
+    site = start("aabc", names=["n1", "n1.2", "n2", "n3"])
+    restart = ["systemctl", "restart", "raftq"]
+    site.kill("n1.2")
+    site.run(4)
+    assert site.remedy("node_down") == [["cluster", "wait-to-stop", "n1"], restart]
+    site.kill("n1")
+    site.run(4)
+    assert site.remedy("node_down") == [restart]
 
 
 def test_a_program_whose_token_is_refused_gets_another(start):

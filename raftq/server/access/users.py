@@ -8,13 +8,14 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar, cast
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from raftq import levels
 from raftq.errors import InvalidArgument, UnsupportedVersion
 from raftq.metadata import commands
 from raftq.metadata.users import no_such_user
 from raftq.security import scram
+from raftq.security.expiry import deletable_until
 from raftq.security.permissions import (
     User,
     check_revocable,
@@ -156,9 +157,15 @@ class UserOperations:
         if not scram.TOKEN_ID.fullmatch(fields["id"]):
             raise InvalidArgument("a token id is rqt_ and 16 hexadecimal digits")
         expires_at = now + lifetime if (lifetime := fields.get("expires_in")) else 0
-        await self._calls.propose(
-            commands.CreateToken(fields["id"], user, fields["verifier"], expires_at, now)
-        )
+        cutoff = deletable_until(self._policy.directory.tokens.values(), now)
+        command = commands.CreateToken(fields["id"], user, fields["verifier"], expires_at, cutoff)
+        try:
+            await self._calls.propose(command)
+        except InvalidArgument:
+            if cutoff == now:
+                raise
+            # The expired tokens that were kept count toward the limits, and must not block a new one.
+            await self._calls.propose(replace(command, now=now))
         return {"id": fields["id"], "user": user, "expires_at": expires_at}
 
     @serves(ops.LIST_TOKENS)

@@ -4,11 +4,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from raftq.ids import METADATA_GROUP, GroupId
-from raftq.limits import SECOND
-from raftq.metadata import MetadataMachine
 from raftq.placement.quorum import Quorum
-from raftq.security.expiry import earliest_expiry
-from raftq.security.scram import is_session_token
+from raftq.security.expiry import expiring_tokens
 from raftq.server.context import NodeContext
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
@@ -64,7 +61,10 @@ class FactsOperation:
             "now": now,
             # The time that the last backup has captured.
             "backup_at": machine.backup.cut_at or None,
-            "tokens": list(_expiring_tokens(machine, now)),
+            "tokens": [
+                ops.TokenRow(id=token.id, user=token.user, expires_at=token.expires_at)
+                for token in expiring_tokens(machine.directory.tokens.values(), now)
+            ],
             "nodes": report.facts,
             "neighbours": report.neighbours,  # Whom each node reaches, if two cannot connect.
             "groups": [_voters(report.quorum(group)) for group in groups],
@@ -78,16 +78,3 @@ def _voters(quorum: Quorum) -> ops.GroupVoters:
         "majorities": [list(each) for each in quorum.majorities],
         "voters": [(each, node, quorum.obstacles.get(each)) for each, node in quorum.nodes.items()],
     }
-
-
-def _expiring_tokens(machine: MetadataMachine, now: int) -> Iterator[ops.TokenRow]:
-    """Yield the tokens that will expire, and those whose expiry has just locked a user out."""
-    by_user: dict[str, list[ops.TokenRow]] = {}
-    for token in machine.directory.tokens.values():
-        if not is_session_token(token.id):  # A dashboard login is meant to expire soon.
-            row = ops.TokenRow(id=token.id, user=token.user, expires_at=token.expires_at)
-            by_user.setdefault(token.user, []).append(row)
-    for rows in by_user.values():
-        expiries = [row["expires_at"] / SECOND or None for row in rows]
-        if (earliest := earliest_expiry(expiries, now / SECOND)) is not None:
-            yield from (row for row in rows if row["expires_at"] / SECOND >= earliest)
