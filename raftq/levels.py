@@ -209,5 +209,7 @@ WAKES: Final = Rule(8, "running a job now")
 """A scheduled message or a retry can be made ready early. Only a request that does so raises a group's log."""
 HOST_PLANNING: Final = Rule(8, "spreading replicas over hosts")
 """Every member's planner knows about hosts. Only the nodes' level counts, because the moves are ordinary ones."""
+JOINT_MOVES: Final = Rule(8, "exchanging voters in one change")
+"""A move demotes the old replica as it promotes the new one. Only the nodes' level counts."""
 FILTER_CHANGES: Final = Rule(8, "changing a filter")
 """One filter of a subscription can replace another. Only such a change raises a group's log."""

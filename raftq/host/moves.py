@@ -1,8 +1,14 @@
 """Moves a group's replicas as the controller has planned, by one Raft membership change at a time.
 
-New replicas become learners, then voters; only then are others demoted or removed. A replica that
-must go before it ever joined is added first all the same: that uses up its id, so no leader with
-stale metadata can add it after its node has deleted it.
+New replicas become learners, then voters; only then are others removed.
+
+Rules:
+
+1. The change that promotes the new replicas also demotes those that they relieve. Otherwise a move within
+   a host or a rack would give it two of four voters, and its failure would stop the group.
+2. Those are demoted and not removed, because the move can still be cancelled, and no id can join twice.
+3. A replica that must go before it ever joined is added first all the same: that uses up its id, so no
+   leader with stale metadata can add it after its node has deleted it.
 """
 
 from collections.abc import Collection
@@ -21,6 +27,8 @@ class MembershipGoal(NamedTuple):
     promote: Collection[ReplicaId] = ()
     demote: Collection[ReplicaId] = ()
     remove: Collection[ReplicaId] = ()
+    relieve: Collection[ReplicaId] = ()
+    """The voters that become learners in the same change that promotes others."""
 
 
 def highest_id(membership: Membership) -> ReplicaId:
@@ -46,6 +54,12 @@ def next_step(
         learners -= remove
     elif promote and promote <= learners & healthy:
         voters, learners = voters | promote, learners - promote
+        relieved = voters & set(goal.relieve)
+        # A replica that votes before and after the change has to lead it.
+        possible_leaders = (set(present.voters) - relieved) & healthy
+        if possible_leaders and can_spare(relieved):
+            voters -= relieved
+            learners |= relieved
     elif remove & voters and can_spare(remove):
         voters -= remove
     elif demote and not promote and can_spare(demote):

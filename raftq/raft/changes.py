@@ -117,8 +117,6 @@ def first_step(present: Membership, wanted: Membership) -> Membership:
         raise ChangeRefused(RefusalReason.NOT_A_LEARNER, str(non_members))
     if not outgoing and len(set(voters) ^ set(present.voters)) <= 1:
         return after(present, voters, learners)
-    if set(learners) & set(present.voters):
-        raise ChangeRefused(RefusalReason.INVALID, "only one voter at a time can become a learner")
     return after(present, voters, learners, present.voters)
 
 

@@ -23,8 +23,9 @@ _HEADER = Struct("<BBHHH")
 
 
 class Membership(NamedTuple):
-    """Replica ids, each tuple sorted ascending; the sets are disjoint but for outgoing/voters.
+    """Replica ids, each tuple sorted ascending. No replica is both in `voters` and in `learners`.
 
+    An `outgoing` voter may be in either, which is its role once the joint change ends.
     A joining replica has no voters until it receives the group's configuration.
     """
 

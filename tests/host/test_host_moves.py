@@ -27,3 +27,18 @@ def test_a_leader_with_stale_metadata_cannot_add_a_cancelled_replica():
         present = first_step(present, following)
     assert present.members() == (1, 2, 3)
     assert next_step(present, MembershipGoal(admit=(9,), promote=(9,)), [1, 2, 3, 9]) is None
+
+
+def test_one_joint_change_passes_a_vote_to_the_new_replica():
+    learning = Membership((1, 2, 3), (4,))
+    goal = MembershipGoal(promote=(4,), relieve=(3,))
+    assert next_step(learning, goal, [1, 2, 3]) is None
+    joint = first_step(learning, next_step(learning, goal, [1, 2, 3, 4]))
+    assert joint == Membership((1, 2, 4), (3,), outgoing=(1, 2, 3))
+    assert joint.has_quorum({1: True, 2: True})
+    assert not joint.has_quorum({1: True, 4: True})
+
+
+def test_a_voter_is_not_relieved_if_no_other_could_lead_the_change():
+    goal = MembershipGoal(promote=(2,), relieve=(1,))
+    assert next_step(Membership((1,), (2,)), goal, [1, 2]) == Membership((1, 2))

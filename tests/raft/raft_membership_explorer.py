@@ -129,10 +129,11 @@ class ChangingExplorer(Explorer):
         return gone and present._replace(learners=tuple(i for i in present.learners if i != gone))
 
     def wish_reshuffle(self, present, _leader):
-        """Any voters out of the members; who is neither voter nor was one goes on learning."""
+        """Any voters out of the members; learners go on learning, and so do former voters with odd ids."""
         members = present.members()
         voters = tuple(sorted(self.random.sample(members, self.random.randint(1, len(members)))))
-        learners = tuple(i for i in present.learners if i not in voters)
+        kept = (i for i in members if i in present.learners or i % 2)
+        learners = tuple(i for i in kept if i not in voters)
         return Membership(voters, learners)
 
     def wish_reuse(self, present, _leader):

@@ -39,7 +39,6 @@ def test_first_step_to_what_is_wanted(present, wanted, step):
         (Membership((1, 2)), Membership((1, 1, 2)), RefusalReason.INVALID),
         (Membership((1, 2)), Membership((1, 2), (2,)), RefusalReason.INVALID),
         (Membership((1, 2, 3), (4,)), Membership((1, 2, 4), (), (1, 2)), RefusalReason.INVALID),
-        (Membership((1, 2, 3), (4,)), Membership((1, 4), (2, 3)), RefusalReason.INVALID),
         (Membership((1, 2, 3)), Membership((1, 2, 3, 4)), RefusalReason.NOT_A_LEARNER),
         (Membership((1, 3)), Membership((1, 3), (2,)), RefusalReason.ID_USED),
         (Membership((1, 2), (), (), 5), Membership((1, 2), (5,)), RefusalReason.ID_USED),

@@ -12,7 +12,8 @@ from support.server_world import SHORT_LOGS
 from raftq.client.client import AsyncClient
 from raftq.host import Member
 from raftq.limits import LOG_LEVEL, SECOND
-from raftq.metadata import CreateGroup
+from raftq.metadata import CreateGroup, MoveGroup, ReplicasPromoted
+from raftq.raft import Membership
 from raftq.server import Address, NodeConfig
 from raftq.server.admin import status
 from raftq.server.controller.cluster import ClusterController
@@ -194,3 +195,57 @@ def test_replicas_return_to_a_host_that_had_failed():
         world.start("c1")
         world.wait_for_repair()
         world.check_survives("a")
+
+
+@pytest.mark.parametrize("number", [0, 1])
+def test_a_host_may_fail_while_a_vote_moves_within_it(number):
+    with SharedHosts(*EVEN, "a3", "b3", groups=1) as world:
+        world.run(2)
+        voters = world.voters()[number]
+        hosts = Counter(name[0] for name in voters)
+        host = max("ab", key=hosts.get)
+        source = next(name for name in voters if name[0] == host)
+        witness = next(name for name in voters if name[0] != host)
+        raft = world.nodes[witness].host.groups[number].raft
+        before = raft.membership.voters
+        world.client_process.spawn(world.admin.drain(source))
+        world.until(lambda: raft.membership.voters != before)
+        assert number not in world.exposed()
+        world.check_survives(host)
+
+
+def test_a_move_can_be_cancelled_after_the_vote_has_moved(monkeypatch):
+    report = Reconciler._report
+
+    def without_promotions(reconciler, key, command):
+        if not isinstance(command, ReplicasPromoted):
+            report(reconciler, key, command)
+
+    with SharedHosts(*EVEN, groups=1) as world:
+        world.run(2)
+        before = world.metadata.group(1)
+        reconciler = world.nodes["a1"].reconciler
+        moved = tuple(sorted({*before.planned_nodes} ^ {"a1", "a2"}))
+        monkeypatch.setattr(Reconciler, "_report", without_promotions)
+        reconciler._report("move", MoveGroup(group=1, nodes=moved))
+        world.run(2)
+        assert tuple(world.voters()[1]) == moved
+        reconciler._report("cancel", MoveGroup(group=1, nodes=before.planned_nodes))
+        world.run(1)
+        monkeypatch.undo()
+        world.run(2)
+        assert world.metadata.group(1).nodes == before.nodes
+        assert tuple(world.voters()[1]) == before.planned_nodes
+        world.check_messages()
+
+
+def test_a_replica_that_a_stale_leader_has_demoted_votes_again():
+    with SharedHosts(*EVEN, groups=1) as world:
+        world.run(2)
+        group = world.nodes[world.leader(1)].host.groups[1]
+        before = group.raft.membership
+        demoted = next(each for each in before.voters if each != group.replica)
+        others = tuple(each for each in before.voters if each != demoted)
+        group.raft.propose_membership(Membership(others, (demoted,)))
+        world.run(3)
+        assert group.raft.membership == before

@@ -375,7 +375,8 @@ def test_a_replica_that_was_still_arriving_does_not_prevent_recovering_the_other
 def test_a_replica_that_was_leaving_but_still_voted_is_recovered(monkeypatch):
     pursue = moves.pursue
     monkeypatch.setattr(moves, "pursue", lambda group, goal: goal.remove or pursue(group, goal))
-    with Growing() as world:
+    # From level 8 on, a replica usually stops voting before it is marked as leaving.
+    with Growing(max_feature_level=7) as world:
         world.fill().boot("n4")
         world.run(0.5)
         world.call(world.admin.rebalance())

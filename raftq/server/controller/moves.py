@@ -13,22 +13,27 @@ from raftq.server.controller.planning import ClusterView
 from raftq.server.routing.leaders import voter_nodes
 
 
-def advance_move(machine: MetadataMachine, group: Group, report: Report) -> bool:
+def advance_move(machine: MetadataMachine, group: Group, report: Report, agreed_level: int) -> bool:
     """Take the next step for a queue group; returns whether it is moving."""
     record = machine.group(group.group)
     if record is None:
         return False
     departing = [each.replica for each in record.leaving if record.replica_on(each.node) is None]
-    if not record.target and not departing:
+    # A leader with stale metadata may have demoted a replica for a move that was already cancelled.
+    if not (record.target or departing or group.raft.membership.learners):
         return False
     target = tuple(each.replica for each in record.replicas if each.node in record.target)
     # The successor of a lost replica is promoted in exchange for that one, by `host.changes`.
     replacing = {each.node for each in record.leaving}
+    planned = [each for each in record.replicas if each.node in record.planned_nodes]
     goal = MembershipGoal(
         admit=[each.replica for each in record.replicas],
-        promote=[replica for replica in target if record.nodes[replica] not in replacing],
+        promote=[each.replica for each in planned if each.node not in replacing],
         remove=departing,
     )
+    if levels.JOINT_MOVES.at(agreed_level):
+        unplanned = [each.replica for each in record.replicas if each not in planned]
+        goal = goal._replace(relieve=unplanned + departing)
     if (present := committed_membership(group)) is not None:
         is_healthy = 2 * len(set(target) & set(caught_up(group))) > len(target)
         if is_healthy and set(target) <= set(present.voters):
@@ -40,7 +45,9 @@ def advance_move(machine: MetadataMachine, group: Group, report: Report) -> bool
     return True
 
 
-def advance_metadata_group(machine: MetadataMachine, group: Group, view: ClusterView) -> bool:
+def advance_metadata_group(
+    machine: MetadataMachine, group: Group, view: ClusterView, agreed_level: int
+) -> bool:
     """Keep every member a learner or voter of the metadata group; returns whether that is changing."""
     record = machine.group(group.group)
     if record is None or not levels.SCALING.at(machine.level) or group.replica not in record.nodes:
@@ -57,4 +64,6 @@ def advance_metadata_group(machine: MetadataMachine, group: Group, view: Cluster
         demote=[r for r, name in hosts.items() if name not in wanted and r not in successors],
         remove=[replica for replica in group.raft.membership.members() if replica not in hosts],
     )
+    if levels.JOINT_MOVES.at(agreed_level):
+        goal = goal._replace(relieve=goal.demote)
     return pursue(group, goal) or list(wanted) != voters

@@ -206,9 +206,10 @@ class Reconciler:
             self._arm(_RETRY_SECONDS if self._in_flight or is_changing else _IDLE_SECONDS)
 
     def _advance_move(self, machine: MetadataMachine, group: Group) -> bool:
+        level = self._context.host.identity.level
         if group.group == METADATA_GROUP:
-            return advance_metadata_group(machine, group, self._controller.view(machine))
-        return advance_move(machine, group, self._report)
+            return advance_metadata_group(machine, group, self._controller.view(machine), level)
+        return advance_move(machine, group, self._report, level)
 
     # --- Commands, at most one in flight per key ------------------------------------------------
 
