@@ -147,6 +147,8 @@ def _shared(
         return
     if kind == "host" and _has_host_in_two_racks(facts):
         text += " Racks are spread first, so restart the nodes of each host with the same --rack."
+    if down := set(_staying(facts)) - facts.up:
+        text += f" A node that is down takes no replica, so first start {_names(down)}."
     yield Risk(f"{text} Spread the replicas:", remedies.raftq("cluster rebalance --wait"))
 
 

@@ -381,6 +381,15 @@ def test_the_restart_for_one_process_waits_until_the_others_can_stop(start):
     assert site.remedy("node_down") == [restart]
 
 
+def test_replicas_that_left_a_failed_host_are_spread_only_once_it_is_back(start):
+    site = start("aabc", groups=1)
+    site.apply([["cluster", "configure", "--down-timeout", "5s"]])
+    site.kill("n4")
+    site.run(10)
+    [risk] = [each for each in site.check()["risks"] if each["name"] == "shared_host"]
+    assert "first start n4" in risk["text"]
+
+
 def test_a_program_whose_token_is_refused_gets_another(start):
     site = start(admin_verifier=verifier())
     for expected in ([], [], ["login_refused"]):

@@ -1,7 +1,12 @@
-"""The settings and names of the processes of `raftq node --processes`."""
+"""The settings, names and replacement of the processes of `raftq node --processes`."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
+from raftq.cli.servers import node_processes
 from raftq.cli.servers.node_settings import load_settings
 from raftq.cli.servers.process_settings import settings_of_processes
 from raftq.errors import InvalidArgument
@@ -77,3 +82,20 @@ def test_a_similar_name_on_another_host_is_no_process():
     hosts = {"n1": "a", "n1.2": "a", "n1.3": "b", "n1.02": "a", "n10": "a", "n2.2": "c"}
     assert further_processes("n1", hosts) == ["n1.2"]
     assert further_processes("n2", hosts) == ["n2.2"]
+
+
+@pytest.mark.parametrize("has_quorum", [False, True])
+def test_an_empty_process_gives_up_its_old_directory_only_if_no_group_needs_it(
+    monkeypatch, has_quorum
+):
+    groups = [{"voters": ["n1.2", "n2", "n3"], "quorum": each} for each in (True, has_quorum)]
+    client = AsyncMock()
+    client.__aenter__.return_value = client
+    client.cluster.what_if.return_value = {"groups": groups}
+    monkeypatch.setattr("raftq.client.client.AsyncClient", lambda *_, **__: client)
+    monkeypatch.setattr(node_processes, "_REPLACE_SECONDS", SimpleNamespace(pauses=lambda: [0, 0]))
+    node = AsyncMock()
+    node.name = "n1.2"
+    node.server.host.identity.state = "empty"
+    asyncio.run(node_processes.replace_lost_data(node, SimpleNamespace(join="raftq://a:7400")))
+    assert client.replace_node.await_count == int(has_quorum)
