@@ -31,9 +31,10 @@ _OUTLIER_FACTOR: Final = 4
 
 
 def frequent(durations: Iterable[int], limit: int = DELAY_MEASURED_MICROS_MAX) -> int:
-    """Return the longest duration that recurs, ignoring those above `limit`.
+    """Return the longest duration that recurs.
 
-    Among few samples, that is the fourth longest. Among many, it is the longest that is no outlier.
+    Among few samples, that is the fourth longest of those up to `limit`, or 0. Among many, it is the longest
+    that is within `limit` or is no outlier, so it can exceed `limit`.
     """
     longest, rank = sorted(durations, reverse=True), _SEVERAL - 1
     if len(longest) >= _MANY:

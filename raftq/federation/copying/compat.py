@@ -8,7 +8,7 @@ from raftq.wire import operations as ops
 
 
 def forgotten_discards(page: ops.Unsettled, holds: list[str], *, drops: bool) -> range:
-    """Return the offsets of discarded messages that `page` no longer lists. Its list is complete from there on.
+    """Return the offsets of discarded messages that `page` no longer lists. With them, it is complete from their start.
 
     The source forgets what lies below `earliest`. A message that the mirror's subscriptions (`holds`) keep gets
     there only if it was discarded. Unless the queue `drops` on overflow, it was then a duplicate or expired.
