@@ -19,7 +19,7 @@ Modules
 
 Two hashes
 ----------
-A unit's checksum (xxh3-64) is seeded with the data directory's id (incarnation) and the segment's sequence,
+A unit's checksum (xxh3-64) is seeded with the replica's random id (incarnation) and the segment's sequence,
 so recycled blocks and another replica's bytes never verify. The hash chain (xxh3-128,
 `raftq.raft.entry`) covers only replicated data: two logs with the same chain at an index are equal
 up to it, although their files may differ.
@@ -53,7 +53,7 @@ Rules
     (`patch.py`) that match the chain at both ends fill it, at startup or later. Every read and the
     scrub (`scrub.py`) check for corruption, and entries that fail become a hole.
 11. Compaction (`compaction.py`) removes only entries that a command in the log truncated, and bodies
-    of acknowledged messages. It stays at or below the older of the two newest snapshots, so it removes
+    of settled messages. It stays at or below the older of the two newest snapshots, so it removes
     nothing that may be applied again. The patches are synced first, then the horizon file, which
     says where the log begins, and only then is a file removed.
 

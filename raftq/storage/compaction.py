@@ -2,7 +2,7 @@
 
 `host/snapshots/retention.py` drives it. `release` removes the entries up to the truncation point, which a
 command in the log sets. In the rest, `passes` *packs* each file of which at least half is dead: bodies that
-are acknowledged and old enough. Packing rewrites the entries into *patches* (files that overlay a range of the
+are settled and old enough. Packing rewrites the entries into *patches* (files that overlay a range of the
 log) with digests instead of those bodies, so the hash chain still verifies, and deletes the file. Before a
 truncation goes past messages that are still needed, they are copied to other files (`kept/`).
 

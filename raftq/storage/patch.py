@@ -2,7 +2,7 @@
 
 A patch holds either entries that were corrupted here and fetched from a peer, or entries that
 compaction has rewritten without their unneeded bodies (`compaction.py`). The `chain` fields are values of the
-log's hash chain, and `incarnation` is the id of the data directory.
+log's hash chain, and `incarnation` is the replica's random id.
 
      0      4   5       8             16            24
      +------+---+-------+-------------+-------------+--------------------+

@@ -48,7 +48,7 @@ class PatchStore:
     ) -> None:
         self._disk = disk
         self._directory = directory
-        self._incarnation = incarnation  # The data directory's id.
+        self._incarnation = incarnation  # The replica's random id.
         self._contents = contents
         self._files = files
         self._listings = listings

@@ -147,7 +147,7 @@ class LogRecovery:
         self._progress = progress
         self._segments_read = 0
         self._directory = directory
-        self._incarnation = incarnation  # The data directory's id.
+        self._incarnation = incarnation  # The replica's random id.
         self._boot = boot  # The system's boot id. While it is the same, the page cache is intact.
         self._segment_bytes = segment_bytes
         self._files: dict[int, CachedFile] = {}

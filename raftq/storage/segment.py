@@ -1,6 +1,6 @@
 """The format of a log segment: its file name, its header, and a scanner for its contents.
 
-After the header come *units*, the atomic appends of `unit.py`. `incarnation` is the data directory's id. A
+After the header come *units*, the atomic appends of `unit.py`. `incarnation` is the replica's random id. A
 spare is a preallocated file that will become a segment. `last_chain` is the log's running hash.
 
       0      4   5   6       8             16            24            32

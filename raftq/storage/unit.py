@@ -14,7 +14,7 @@
  152 | body: consecutive records, body_bytes in total                             |
      +----------------------------------------------------------------------------+
 
-Little-endian. A `chain` is the log's running hash. `seed` = xxh3_64(u64 data directory id | u64 segment number):
+Little-endian. A `chain` is the log's running hash. `seed` = xxh3_64(u64 replica incarnation | u64 segment number):
 
     body_checksum = xxh3_64(body, seed)         checksum = xxh3_64(bytes 0..144, seed)
 

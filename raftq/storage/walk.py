@@ -75,7 +75,7 @@ class SegmentLayout(NamedTuple):
 def lay_out(
     files: Mapping[int, Readable], incarnation: int | None, packed: Sequence[Packed] = ()
 ) -> SegmentLayout:
-    """Link the segments, given by sequence. `incarnation` is the data directory's id; None reads it from them."""
+    """Link the segments, given by sequence. `incarnation` is the replica's random id; None reads it from them."""
     gone = {item.sequence: item for item in packed}
 
     def older(than: int) -> int:

@@ -1,6 +1,6 @@
 """Tracks the sizes of a partition's messages, without a record for each message.
 
-The state machine needs them for `max_bytes`, for retention by size, and for the byte limit of a receive.
+The state machine needs them for `max_bytes` and for the byte limit of a receive.
 
 A message's position is the total size of all messages published to the partition before it. A *mark* is an
 offset with its position, and each batch adds one mark. Messages between two marks are assumed to be equally

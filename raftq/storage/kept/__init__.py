@@ -6,7 +6,7 @@ a truncation may go past that message: each replica first copies its batch to a 
     offsets    0 . . . 7 . . . . . 31 32 . . | 40 41 42 43 ...
                kept files: 7, 31 and 32      | the log
 
-A gap below the log is normally acknowledged messages, but may be a loss. Only the state machine can tell.
+A gap below the log is normally settled messages, but may be a loss. Only the state machine can tell.
 Here a message is live while a consumer or an audit may read it, and dead afterwards; a dead letter is live.
 Decision 0033 has the reasons for the design.
 
