@@ -213,7 +213,7 @@ class DeleteRefusal(Struct, frozen=True, array_like=True):
 
 
 class Forwarder(Struct, frozen=True, array_like=True):
-    """The user who set a queue's `dead_letter_queue`, and the permission on that queue which this needed."""
+    """The user who set a queue's `dead_letter_queue`, and the permission that this needed on the source."""
 
     user: int
     permission: Literal["manage", "receive"]

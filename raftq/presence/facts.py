@@ -2,11 +2,11 @@
 
 That table is advisory, and is replicated in memory (see `raftq.presence`). A fact is a key and a plain value:
 
-    load                                 Load
+    load                                 NodeLoadFact
     trouble/GROUP                        text: what is wrong with the node's replica
     trouble/slow/KIND[/PEER]             text: its disk, process or link to a peer is slow
     trouble/cut/PEER                     text: the node through which it reaches that peer
-    rates/QUEUE/PARTITION                Rates of a partition that it leads
+    rates/QUEUE/PARTITION                PartitionRates of a partition that it leads
     demand/QUEUE                         number: bytes a second that it takes in for an elastic
                                          queue (one that opens partitions as load grows)
     backlog/QUEUE                        number: unacknowledged bytes in the partitions that it

@@ -288,7 +288,7 @@ def _as_piece(
 def excusing_gaps(
     group: Group, partition: PartitionState, state: Iterator[bytes]
 ) -> Iterator[bytes]:
-    """Mark as lost, in a partition's encoded state, the offsets that a standby's promotion left out.
+    """Mark as lost, in an encoded state, the offsets that a promotion left out and that this replica lacks.
 
     A standby never gets the messages that its primary has expired. Imports and backups refuse a
     copy of a log with such a gap, unless the state says that the messages are lost.

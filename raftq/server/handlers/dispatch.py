@@ -157,9 +157,8 @@ class ReceiveDispatcher:
         share = max(min(waiter.receive.max_messages, waiter.waiters.unclaimed()), 0)
         if self._choose(waiter, share):
             self._schedule()
-        elif (
-            waiter.request.is_cancelled
-        ):  # No second cancellation would take it out of the wait queue.
+        elif waiter.request.is_cancelled:
+            # No second cancellation would take it out of the wait queue.
             self._stop_waiting(waiter)
 
     def _park(self, waiter: WaitingReceive, *, in_front: bool = False) -> None:

@@ -12,7 +12,7 @@ from raftq.server.routing.request import Request
 class EarlyResponse(NamedTuple):
     """A predicted response, which the host sends and flushes before it has applied the command.
 
-    It implements the host's `Response`, for a request that has a `flush`.
+    It implements the host's `PreparedResponse`, for a request that has a `flush`.
     """
 
     request: Request
