@@ -117,9 +117,8 @@ async def export(rows: int) -> str:
     log.info("exporting from row %d", first)
     for start in range(first, rows, ROWS_AT_ONCE):
         stop = min(start + ROWS_AT_ONCE, rows)
-        await asyncio.sleep(
-            (stop - start) / 1_000
-        )  # After a crash, the last rows are written twice.
+        # After a crash, the last rows are written twice.
+        await asyncio.sleep((stop - start) / 1_000)
         job.report(stop, of=rows, cursor=stop)
     return f"{rows} rows"
 

@@ -1,4 +1,5 @@
 """The benchmark driver for Kafka: topics of one partition on three nodes, each a broker and KRaft controller.
+
 A message is acknowledged when all in-sync replicas have it, and there are at least two.
 """
 

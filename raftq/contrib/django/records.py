@@ -45,9 +45,8 @@ class TaskRecord(msgspec.Struct, kw_only=True, weakref=True):
     worker_ids: list[str] = []
     return_value: Any = None
     delivery_count: int = 0
-    original: str | None = (
-        None  # For a deduplicated task: the `shared_id` of the original's record.
-    )
+    original: str | None = None
+    """For a deduplicated task, the `shared_id` of the original's record."""
     position: TaskPosition | None = None
     """Where the task's message is. None before the send, in a federation, and in the records of older releases."""
     is_acked_early: bool = False

@@ -1,6 +1,7 @@
 """A simulated cluster: real nodes on simulated machines, and hosts for clients.
 
 Every simulator run builds one. This module also draws the nodes' tuning from the run's seed.
+
 Rules
 
 1. A restart is a new process with a new `Node` on the machine's disk; no other state survives.
