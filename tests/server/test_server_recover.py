@@ -372,11 +372,12 @@ def test_a_replica_that_was_still_arriving_does_not_prevent_recovering_the_other
         assert [world.leader(group) for group in held] == ["n1"] * len(held)
 
 
-def test_a_replica_that_was_leaving_but_still_voted_is_recovered(monkeypatch):
+@pytest.mark.parametrize("level", [7, 8])
+def test_a_replica_that_was_leaving_but_still_a_member_is_recovered(monkeypatch, level):
     pursue = moves.pursue
     monkeypatch.setattr(moves, "pursue", lambda group, goal: goal.remove or pursue(group, goal))
     # From level 8 on, a replica usually stops voting before it is marked as leaving.
-    with Growing(max_feature_level=7) as world:
+    with Growing(max_feature_level=level) as world:
         world.fill().boot("n4")
         world.run(0.5)
         world.call(world.admin.rebalance())

@@ -60,6 +60,12 @@ class ReplicaReport(NamedTuple):
     def is_voter(self) -> bool:
         return self.membership.is_voter(self.replica)
 
+    @property
+    def is_demoted(self) -> bool:
+        """Whether it is a learner although a newer replica votes, as after a move has passed its vote on."""
+        membership = self.membership
+        return self.replica in membership.learners and self.replica < max(membership.voters)
+
 
 def groups_here(disk: Disk) -> list[GroupId]:
     """The groups that have a replica directory on this disk."""
@@ -99,8 +105,10 @@ def inspect_all(
             is_sound = bool(report.losses.ranges) or (
                 report.condition == "ok" and not report.problems
             )
-            is_learner = is_sound and not report.is_voter
-            report = report._replace(is_in_transit=is_learner or not is_finished)
+            # A demoted replica still gets every entry, and may be the group's last copy.
+            is_established = report.is_voter or report.is_demoted
+            is_in_transit = (is_sound and not is_established) or not is_finished
+            report = report._replace(is_in_transit=is_in_transit)
         found.append(report)
     return found
 
