@@ -12,7 +12,7 @@ from support.server_world import SHORT_LOGS
 from raftq.client.client import AsyncClient
 from raftq.host import Member
 from raftq.limits import LOG_LEVEL, SECOND
-from raftq.metadata import CreateGroup, MoveGroup, ReplicasPromoted
+from raftq.metadata import CreateGroup, MoveGroup, ReplicaCreated, ReplicaLost, ReplicasPromoted
 from raftq.raft import Membership
 from raftq.server import Address, NodeConfig
 from raftq.server.admin import status
@@ -249,3 +249,26 @@ def test_a_replica_that_a_stale_leader_has_demoted_votes_again():
         group.raft.propose_membership(Membership(others, (demoted,)))
         world.run(3)
         assert group.raft.membership == before
+
+
+def test_a_move_keeps_its_voters_while_a_new_replica_is_replaced():
+    with SharedHosts(*EVEN, groups=1) as world:
+        world.call(world.admin.configure(auto_rebalance=False))
+        world.run(2)
+        before = world.metadata.group(1).planned_nodes
+        moved = tuple(sorted({*before} ^ {"a1", "a2", "b1", "b2"}))
+        world.kill(moved[0])
+        reconciler = world.nodes["c1"].reconciler
+        world.run(2)
+        reconciler._report("move", MoveGroup(group=1, nodes=moved))
+        world.run(1)
+        lost = world.metadata.group(1).replica_on(moved[0])
+        for kind in (ReplicaCreated, ReplicaLost):
+            command = kind(group=1, replica=lost.replica, incarnation=lost.incarnation)
+            reconciler._report(kind, command)
+            world.run(1)
+        assert moved[1] in world.voters()[1]
+        assert set(world.voters()[1]) >= set(before)
+        world.start(moved[0])
+        world.run(3)
+        assert world.voters()[1] == moved

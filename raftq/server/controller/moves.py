@@ -31,7 +31,8 @@ def advance_move(machine: MetadataMachine, group: Group, report: Report, agreed_
         promote=[each.replica for each in planned if each.node not in replacing],
         remove=departing,
     )
-    if levels.JOINT_MOVES.at(agreed_level):
+    # A successor votes only later. Demoting the old voters now would leave too few until then.
+    if levels.JOINT_MOVES.at(agreed_level) and replacing.isdisjoint(record.planned_nodes):
         unplanned = [each.replica for each in record.replicas if each not in planned]
         goal = goal._replace(relieve=unplanned + departing)
     if (present := committed_membership(group)) is not None:
