@@ -8,6 +8,7 @@ from dataclasses import field, make_dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum, Flag, IntEnum, IntFlag, StrEnum
+from itertools import product
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple
 from uuid import UUID
@@ -218,6 +219,20 @@ def test_a_remote_value_is_not_translated_like_an_equal_one_beside_it():
     assert as_argument({"a": point(1, 2), "b": [3, 4]}, REMOTE, record(a=point, b=cell)).b.y == 3
 
 
+def test_a_remote_number_that_may_be_no_member_is_not_renumbered():
+    sent = {7: Level.LOW, 8: 3}
+    assert as_argument(sent, REMOTE, dict[int, Urgency]) == sent
+    with pytest.raises(InvalidCall, match="have the same JSON"):
+        as_argument(sent, REMOTE, dict[int, IntEnum("Level", "NONE LOW MEDIUM HIGH")])
+
+
+@pytest.mark.parametrize("new", [Literal[New.ARCHIVE], Enum("Step", "REMIND") | Color])
+def test_a_remote_member_that_is_refused_does_not_become_another(new):
+    with pytest.raises(InvalidCall, match="no member DELETE"):
+        as_argument(Old.DELETE, REMOTE, new)
+    assert as_argument(Level.MEDIUM, REMOTE, Literal[Urgency.NORMAL]) is Urgency.NORMAL
+
+
 def test_a_remote_on_failure_may_have_its_own_names(create):
     jobs, other, seen = create(), create(), []
     german = Enum("Farbe", "ROT GRUEN BLAU")
@@ -247,6 +262,9 @@ def test_an_enum_can_take_the_members_that_it_lacks():
     assert as_argument(Color.BLUE, Color, Tolerant) is Tolerant.OTHER
     with pytest.raises(InvalidCall, match="no member RED"):
         as_argument(Color.RED, Color, Tolerant)
+    for key in Tolerant, Tolerant | Size:
+        with pytest.raises(InvalidCall, match="two of its keys"):
+            as_argument({Color.GREEN: 5, Color.BLUE: 7}, dict[Color, int], dict[key, int])
     assert as_argument(Size.LARGE, Size, StrEnum("Size", "SMALL") | str) == "large"
 
 
@@ -272,6 +290,31 @@ def test_a_validator_can_convert_the_old_type_of_a_field():
         assert as_argument(plain(tags=1), plain, new).tags == [1]
         with pytest.raises(InvalidCall, match="sent as Level"):
             as_argument(numbered(tags=Level.LOW), numbered, new)
+
+
+@pytest.mark.parametrize(
+    ("value", "after"),
+    [
+        ("01234", int),
+        ("01234", int | list[int]),
+        ("01234", pydantic.RootModel[int]),
+        (20300102, datetime),
+        (2**60 + 1, float),
+        (1, Old),
+        ("", Path),
+    ],
+)
+def test_a_validator_with_another_purpose_lets_no_value_change(value, after):
+    old = model(item=type(value))
+    new = model(item=Annotated[after, pydantic.BeforeValidator(lambda item: item)])
+    with pytest.raises(InvalidCall, match=r"Row\.item: it was sent as"):
+        as_argument(old(item=value), old, new)
+
+
+def test_a_validator_can_parse_what_pydantic_cannot():
+    old = model(item=str)
+    new = model(item=Annotated[int, pydantic.BeforeValidator(lambda item: item.split()[0])])
+    assert as_argument(old(item="12 kg"), old, new).item == 12
 
 
 @pytest.mark.parametrize(
@@ -327,6 +370,8 @@ def test_a_value_passes_a_change_that_leaves_it_equal(before, value, after):
         (int, 2**60 + 1, float),
         (float, 1.5, int),
         (str, "012", int),
+        (str, "", Path),
+        (str, "s3://bucket/key", Path),
         (str, "1234", datetime),
         (date, date(2030, 1, 2), datetime),
         (Decimal, Decimal(1) / 3, float),
@@ -439,6 +484,18 @@ WRAPPERS = [
 ]
 
 
+def with_same_meaning(value, cls):
+    """Return the instance of another class that means the same as this value, or None if there is none."""
+    is_number = isinstance(value, int | Decimal) or value == "1234"
+    if is_number and cls in {int, Decimal, str}:
+        return cls(int(value))
+    if isinstance(value, date) and cls is str:
+        return value.isoformat()
+    if isinstance(value, UUID) and cls is str:
+        return str(value)
+    return None
+
+
 class Version(NamedTuple):
     annotation: Any
     value: Any
@@ -447,12 +504,14 @@ class Version(NamedTuple):
 class Deploy:
     """Draws two versions of a type, each with the value that is meant.
 
-    `breaks` has the names of what was used, and is removed, renamed or retyped.
+    `breaks` has the names of what was used, and is removed, renamed or given a type that cannot hold it.
+    `retyped` has the fields whose new type can hold their value. These may be refused too.
     """
 
     def __init__(self, rng):
         self.rng = rng
         self.breaks = []
+        self.retyped = []
         self._count = 0
 
     def name(self, stem):
@@ -484,20 +543,20 @@ class Deploy:
         before, after = {}, {}
         for _ in range(self.rng.randint(1, 3)):
             name, change = self.name("f"), self.change()
+            earlier_breaks = list(self.breaks)
             before[name], after[name] = self.field(
                 depth - 1, [record, model, named] if make is model else makers
             )
-            if change != "keep":
+            if change in {"remove", "rename"}:
                 self.breaks.append(name)
             if change == "remove":
                 del after[name]
             elif change == "rename":
                 after[self.name("f")] = after.pop(name)
             elif change == "retype":
-                # Several types can become text or a number without a loss.
-                others = [each for each in SCALARS if not isinstance(each, str | int | Decimal)]
-                value = self.rng.choice([each for each in others if each != before[name].value])
-                after[name] = Version(type(value), value)
+                self.breaks = earlier_breaks  # The changes inside the old type no longer matter.
+                others = [each for each in SCALARS if type(each) is not before[name].annotation]
+                after[name] = self.retype(name, before[name].value, self.rng.choice(others))
         before["id"] = after["id"] = Version(UUID, ID)
         after = dict(self.rng.sample(list(after.items()), len(after)))
         old_name, new_name = self.class_names("R")
@@ -512,6 +571,35 @@ class Deploy:
             Version(cls, cls(**{name: each.value for name, each in fields.items()}))
             for cls, fields in ((old, before), (new, after))
         ]
+
+    def retype(self, name, value, example):
+        """Give a field the type of the example."""
+        meant = with_same_meaning(value, type(example))
+        if meant is None:
+            self.breaks.append(name)
+            return Version(type(example), example)
+        self.retyped.append(name)
+        return Version(type(example), meant)
+
+    def check(self, old, new):
+        """Check that the value arrives as it is meant, or that a refusal names a change."""
+        for carry, refusal in (as_argument, InvalidCall), (as_result, JobFailed):
+            try:
+                received = carry(old.value, old.annotation, new.annotation)
+            except refusal as error:
+                assert any(name in str(error) for name in self.breaks + self.retyped)  # noqa: PT017
+                assert carry is as_result or "does not fit" in str(error)  # noqa: PT017
+            else:
+                assert carry is as_result or not self.breaks  # A result may lose a field.
+                assert self.meaning(received) == self.meaning(new.value)
+
+    def meaning(self, value):
+        """Like `shown`, but a retyped field may have an int for an equal Decimal, or Z for UTC."""
+        text = shown(value)
+        for name in self.retyped:
+            text = re.sub(rf"({name}=)Decimal\('(\d+)'\)", r"\1\2", text)
+            text = re.sub(rf"({name}='[-\dT:]+)Z'", r"\1+00:00'", text)
+        return text
 
     def field(self, depth, makers):
         if self.rng.random() < 0.3:
@@ -542,18 +630,20 @@ def test_a_random_deploy_changes_no_value(seed):
     for _ in range(60):
         deploy = Deploy(rng)
         old, new = deploy.record(3, [record, model, struct, named])
-        if deploy.breaks:
-            with pytest.raises(InvalidCall, match=f"does not fit.*({'|'.join(deploy.breaks)})"):
-                as_argument(old.value, old.annotation, new.annotation)
-        else:
-            assert shown(as_argument(old.value, old.annotation, new.annotation)) == shown(new.value)
+        deploy.check(old, new)
+        if not deploy.breaks and not deploy.retyped:
             assert shown(as_argument(old.value, REMOTE, new.annotation)) == shown(new.value)
-        try:
-            result = as_result(old.value, old.annotation, new.annotation)
-        except JobFailed as failure:
-            assert any(name in failure.error for name in deploy.breaks)  # noqa: PT017
-        else:
-            assert shown(result) == shown(new.value)
+
+
+@pytest.mark.parametrize("make", [record, model])
+def test_no_retype_changes_a_value(make):
+    """A random deploy draws few of these pairs."""
+    for value, example in product([*SCALARS, Level.HIGH, Color.BLUE], SCALARS):
+        if value is not example:
+            deploy = Deploy(rng=None)
+            after = deploy.retype("item", value, example)
+            old, new = make(item=type(value)), make(item=after.annotation)
+            deploy.check(Version(old, old(item=value)), Version(new, new(item=after.value)))
 
 
 # --- On a node -------------------------------------------------------------------------------

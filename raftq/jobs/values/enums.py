@@ -26,16 +26,24 @@ def translate_member(data: Any, sent: ShapeNode, own: ShapeNode) -> Any:
     return data
 
 
-def translate_remote_member(data: Any, sent: ShapeNode, own: ShapeNode) -> Any:
-    """Like `translate_member`, for a sender that may have its own names. Raises: Misfit."""
+def translate_remote_member(data: Any, sent: ShapeNode, own: ShapeNode, whole: ShapeNode) -> Any:
+    """Like `translate_member`, for a sender that may have its own names. Raises: Misfit.
+
+    If `own` is a `Literal`, only its `whole` enum can show that the members were renumbered.
+    """
     try:
         return translate_member(data, sent, own)
     except Misfit:
         has_value = own.kind == "flag" or _names(data, own)
-        if not has_value or not differ_only_in_names(sent, own):
+        if not has_value or not differ_only_in_names(sent, whole):
             raise
     warn_of_other_names(sent.name, own.name)
     return data
+
+
+def has_namesake(data: Any, sent: ShapeNode, own: ShapeNode) -> bool:
+    """Whether we have a member with the name of the one that the sender has written as `data`."""
+    return any(name in own.members for name in _names(data, sent))
 
 
 def keeps_members(sent: ShapeNode, own: ShapeNode) -> bool:

@@ -4,14 +4,16 @@ It does if it stays equal, as an `int` does for a `float`, or keeps its text, as
 `translating.py` is the caller, and a `ShapeNode` describes the type on one side.
 """
 
+import json
 import sys
 from decimal import Decimal
+from pathlib import PurePath
 from typing import Any, Final
 
 from raftq.jobs.values.kinds import JSON_SCALARS
 from raftq.jobs.values.matching import PLAIN_LEAVES, is_form_of_leaf
 from raftq.jobs.values.refusals import Misfit
-from raftq.jobs.values.shapes import ENUMS, UNTYPED, ShapeNode
+from raftq.jobs.values.shapes import ENUMS, LEAF_CLASSES, UNTYPED, Ref, Shape, ShapeNode
 
 _TEXTUAL: Final = frozenset({"UUID", "Decimal", "date", "time", "datetime", "PurePath", "URL"})
 """The types whose JSON is their usual text. Bytes and durations are missing, because theirs is an encoding."""
@@ -45,6 +47,27 @@ def is_plain_value(data: Any, sent: ShapeNode) -> bool:
     return sent.is_int
 
 
+def may_be_coerced(data: Any, shape: Shape, ref: Ref) -> bool:
+    """Whether pydantic may convert the JSON to this type by itself, as it does 20300102 to a time in 1970."""
+    node = shape.node(ref)
+    if type(data) not in JSON_SCALARS or node.kind == "PurePath":
+        return True
+    if node.kind in {"union", "RootModel"}:
+        return any(may_be_coerced(data, shape, part) for part in node.parts)
+    if node.kind == "enum":
+        return str(data) in map(str, node.members.values())
+    cls = int if node.kind == "flag" else LEAF_CLASSES.get(node.kind)
+    if cls is None:
+        return False
+    from pydantic import TypeAdapter  # noqa: PLC0415 - it comes with the model.
+
+    try:
+        TypeAdapter(cls).validate_json(json.dumps(data))
+    except ValueError:
+        return False
+    return True
+
+
 def _stays_equal(data: Any, own: ShapeNode) -> bool:
     if own.kind == UNTYPED:
         return True
@@ -66,6 +89,8 @@ def _keeps_text(data: Any, own: ShapeNode, *, is_in_model: bool) -> bool:
         return False
     if is_in_model and own.kind == "int":
         return data.isdecimal() and str(int(data)) == data  # A postal code would lose its zeros.
+    if own.kind == "PurePath":
+        return str(PurePath(data)) == data  # Empty text would become the current directory.
     if is_in_model and own.kind == "other":
         return True
     return own.kind in _TEXTUAL and is_form_of_leaf(data, own.kind)

@@ -5,8 +5,8 @@ The result means the same under the reader's types, or else the value is refused
 
 Rules:
 1. Members of enums, fields and the classes of a union are matched by name, never by number or position.
-2. A part whose type has changed passes only if it keeps its meaning (`retyping.py`), or is a plain value that the
-   application's own validator converts. Otherwise bytes would arrive as their base64.
+2. A part whose type has changed passes only if it keeps its meaning (`retyping.py`), or is a plain value that only
+   the application's own validator can convert. Otherwise bytes would arrive as their base64.
 3. A field that the reader lacks is refused. A result may lose it, unless it looks renamed.
 4. A sender that only names the task (a remote task) has never seen the annotation, so its types are no promise.
    Rule 2 does not apply, and `remote_names.py` has an exception to rule 1.
@@ -18,7 +18,12 @@ from itertools import chain, repeat
 from typing import Any
 
 from raftq.jobs.values.comparing import check_no_field_dropped
-from raftq.jobs.values.enums import keeps_members, translate_member, translate_remote_member
+from raftq.jobs.values.enums import (
+    has_namesake,
+    keeps_members,
+    translate_member,
+    translate_remote_member,
+)
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.kinds import JSON_SCALARS
 from raftq.jobs.values.markers import ChosenUnionMember, FieldsByName, ParsedKey
@@ -28,7 +33,7 @@ from raftq.jobs.values.positions import MODELS, JsonPosition, UnsetFields
 from raftq.jobs.values.reading import read_translated
 from raftq.jobs.values.refusals import Misfit
 from raftq.jobs.values.remote_names import common_names, differ_only_in_names, warn_of_other_names
-from raftq.jobs.values.retyping import is_plain_value, retyped
+from raftq.jobs.values.retyping import is_plain_value, may_be_coerced, retyped
 from raftq.jobs.values.shapes import (
     ARRAYS,
     ENUMS,
@@ -86,6 +91,7 @@ class _Translation:
         self._own = own.shape
         self._member_hints = own.member_hints
         self._converted_fields = own.converted_fields
+        self._whole_enums = own.whole_enums
         self._is_result = is_result
         self._sent_matcher = ShapeMatcher(sent)
         self._own_matcher = ShapeMatcher(own.shape)
@@ -133,6 +139,9 @@ class _Translation:
         members = [member for member, _ in pairs]
         translated = pairs[0][1]
         if any(other != translated for _, other in pairs[1:]):
+            raise self._ambiguous(sent)
+        may_be_plain = type(data) is int and "int" in self._sent.alternatives(sent)
+        if self._sent.is_inferred and may_be_plain and translated != data:
             raise self._ambiguous(sent)
         is_guess = self._sent.is_inferred and self._sent.node(meant[0]).kind not in ENUMS
         if members[0] == own or (is_guess and translated == data):
@@ -204,6 +213,11 @@ class _Translation:
             return ranked[:1]
         if has_same_kind and node.name:
             ranked = [each for each in ranked if self._own.node(each).name]
+        if self._sent.is_inferred and node.kind == "enum" and not isinstance(data, str):
+            # Any unrelated enum would take by its number what the likeliest one refuses.
+            ranked[1:] = [
+                each for each in ranked[1:] if has_namesake(data, node, self._own.node(each))
+            ]
         if node.kind in ENUMS and isinstance(data, str):
             # `Status | str` is how a reader accepts the members that it does not know.
             ranked += [each for each in options if each == "str"]
@@ -233,8 +247,9 @@ class _Translation:
         if own.kind == UNTYPED and (self._is_result or sent.kind == UNTYPED):
             return self._with_defaults(data, sent_ref) if self._sent.is_extended else data
         if sent.kind in ENUMS and own.kind in ENUMS:
-            translate = translate_remote_member if self._sent.is_inferred else translate_member
-            return translate(data, sent, own)
+            if self._sent.is_inferred:
+                return translate_remote_member(data, sent, own, self._whole_enums.get(own_ref, own))
+            return translate_member(data, sent, own)
         if "RootModel" in (sent.kind, own.kind):
             return self._with_unset(self._root, data, sent_ref, own_ref, position)
         if isinstance(data, dict) and _are_both(OBJECTS, sent, own):
@@ -392,7 +407,10 @@ class _Translation:
             is_converted = (own.name, name) in self._converted_fields
             sent_type = self._sent.node(_field_ref(sent, name))
             # A member's number may stand for another member by now.
-            if is_converted and is_plain_value(item, sent_type) and not sent_type.is_int:
+            is_plain = is_plain_value(item, sent_type) and not sent_type.is_int
+            # The validator may have another purpose, and leave the value to pydantic.
+            own_ref = _field_ref(own, name)
+            if is_converted and is_plain and not may_be_coerced(item, self._own, own_ref):
                 return item
             raise _FieldMisfit(f"{own.name or sent.name}.{name}: {misfit}") from None
 
@@ -408,6 +426,8 @@ class _Translation:
             new = self.translate(old, sent_key, own_key, position)
             if repr(new) in seen:
                 raise Misfit(f"two of its keys are now the same {_label(self._own, own_key)}")
+            if len(data) > 1 and self._is_left_to_missing(new, own_key):
+                raise Misfit(f"two of its keys may now be the same {_label(self._own, own_key)}")
             seen.add(repr(new))
             stays_text = position.is_in_own_model or self._sent.is_inferred
             key = key_text(new) if stays_text and type(new) in JSON_SCALARS else ParsedKey(new)
@@ -416,6 +436,12 @@ class _Translation:
             inner = position.at_key(old, self._sent.node(sent_key), new, self._own.node(own_key))
             entries[key] = self.translate(item, sent_item, own_item, inner)
         return entries
+
+    def _is_left_to_missing(self, translated: Any, own: Ref) -> bool:
+        """Whether only an enum's `_missing_` takes this JSON. It may give one member for many values."""
+        data = translated.data if isinstance(translated, ChosenUnionMember) else translated
+        nodes = map(self._own.node, self._own.alternatives(own))
+        return any(node.allows_extra for node in nodes) and not self._own_matcher.fit(data, own)
 
 
 def _are_both(kinds: frozenset[str], sent: ShapeNode, own: ShapeNode) -> bool:
