@@ -254,8 +254,11 @@ class TaskRegistry:
         return self.on(queue_name) + senders
 
     def sender_of(self, queue_name: str, name: str) -> TaskDefinition:
-        """The task that has made a call: the declared one, or else a remote one."""
-        return self.get(name) or self._senders[queue_name, name]
+        """The task that has made a call: the declared one, unless only a remote namesake uses this queue."""
+        task = self.get(name)
+        if task is None or (task.queue_name != queue_name and self.is_remote(queue_name, name)):
+            return self._senders[queue_name, name]
+        return task
 
     def named_queues(self) -> set[str]:
         """The queues that a task is declared for, also a remote one."""

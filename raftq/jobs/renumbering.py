@@ -168,7 +168,8 @@ def _is_false_duplicate(
     call: Call, original: Call, task: TaskDefinition, tasks: TaskRegistry
 ) -> bool:
     """Whether the original may get another id from the code that has made the call."""
-    if not _is_renumbered(_members_in_id(original, task), _members_in_id(call, task)):
+    # The parameters may have moved or been renamed, so any of the original's enums may be in its id.
+    if not _is_renumbered(numbered_members(original), _members_in_id(call, task)):
         return False
     if not task.is_remote:
         with suppress(InvalidArgument, InvalidCall):

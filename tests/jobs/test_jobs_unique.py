@@ -174,6 +174,21 @@ def test_a_number_is_also_taken_over_in_a_renamed_enum(create):
     assert list(map(ids.index, ids)) == [0, 0, 2, 2]
 
 
+def test_a_number_is_also_taken_over_in_a_moved_parameter(create):
+    def before(user, action: OldAction): ...
+
+    def after(user, note="", action: NewAction = NewAction.CREATE): ...
+
+    old, new = (create().task(name="act", dedup_id="{action}")(each) for each in (before, after))
+    assert old.enqueue(7, OldAction.REMIND).id != new.enqueue(7, "", NewAction.DELETE).id
+
+
+def test_a_number_is_also_taken_over_in_the_remote_namesake_of_a_task(jobs):
+    jobs.task(name="act", dedup_id="{user}")(lambda user, action: None)
+    remote = jobs.remote("act", queue="other", dedup_id="{1}")
+    assert remote.enqueue(7, OldAction.REMIND).id != remote.enqueue(7, NewAction.DELETE).id
+
+
 def test_a_repeated_batch_reads_its_originals_together(jobs):
     @jobs.task(name="act", dedup_id="{number}-{action}")
     def act(number: int, action: OldAction):
