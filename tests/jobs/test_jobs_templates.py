@@ -392,6 +392,28 @@ def test_none_is_a_value_in_a_call_that_passes_nothing_else(options, count):
     assert len(recorded.calls) == count
 
 
+@pytest.mark.parametrize("option", ["dedup_id", "unique"])
+def test_none_for_another_parameter_makes_another_call(option):
+    jobs = Jobs()
+    declare = jobs.task(name="export", **{option: "export-{request_id}"})
+    task = declare(lambda request_id=None, limit=10, days=7: None)
+    with jobs.testing() as recorded:
+        task.enqueue()
+        task.enqueue(None, None)
+        task.enqueue(days=None)
+    assert len(recorded.calls) == 3
+
+
+def test_none_as_the_value_of_a_dedup_id_gets_a_warning(caplog):
+    jobs = Jobs()
+    task = jobs.task(name="sync", dedup_id="sync-{request_id}")(lambda request_id=None: None)
+    with jobs.testing():
+        task.enqueue()
+        task.enqueue()
+    [warning] = caplog.messages
+    assert "are duplicates" in warning
+
+
 def test_a_missing_id_is_not_replaced_by_another_candidate():
     task = declaration(
         composed(lambda tenant, user, request_id=None: None), dedup_id="{request_id}"

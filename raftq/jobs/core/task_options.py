@@ -173,12 +173,12 @@ class DeclaredTask:
             if self._is_missing(template, name, values):
                 return None
             return self._format("{}", [sorted(values.items())], {}, arguments)
-        means_none = _is_none_a_value(template, name, arguments)
+        means_none = self._is_none_a_value(template, name, args, kwargs)
         texts = []
         errors = []
         for values in candidates:
             try:
-                if not means_none and self._is_missing(template, name, values):
+                if self._is_missing(template, name, values, means_none=means_none):
                     return None
                 texts.append(self._format(template, numbered_values(values), values, arguments))
             except _TEMPLATE_ERRORS as error:
@@ -189,12 +189,35 @@ class DeclaredTask:
             return None
         return texts[0] if len(set(texts)) == 1 else ascii(texts)
 
-    def _is_missing(self, template: str, name: str, values: Mapping[str, Any]) -> bool:
+    def _is_none_a_value(
+        self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> bool:
+        """Whether None in an id says what the call is about, as in `digest(team=None)` for all teams.
+
+        It does if the call passes no other argument, so that only equal calls share the id. But a `dedup_id`
+        that is just one field is an idempotency key, and equal calls without one must all run.
+        """
+        if any(argument is not None for argument in [*args, *kwargs.values()]):
+            return False
+        if name == "dedup_id" and is_single_field(template):
+            return False
+        # Markers in place of the arguments show how many of them the template names.
+        marker = object()
+        marked = self._candidates(
+            template, name, [marker] * len(args), dict.fromkeys(kwargs, marker)
+        )
+        counts = {sum(value is marker for value in values.values()) for values in marked}
+        return counts == {len(args) + len(kwargs)}
+
+    def _is_missing(
+        self, template: str, name: str, values: Mapping[str, Any], *, means_none: bool = False
+    ) -> bool:
         """Whether every field of an id is None. The text "None" would make duplicates of all such calls."""
         are_none = [value is None for value in field_values(template, values)]
+        is_missing = all(are_none) and not means_none
         if any(are_none) and not is_single_field(template):
-            _warn_of_none(self.function, self.name, name, is_missing=all(are_none))
-        return all(are_none)
+            _warn_of_none(self.function, self.name, name, is_missing=is_missing)
+        return is_missing
 
     def _candidates(
         self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -227,16 +250,6 @@ class DeclaredTask:
 
     def _signature(self) -> Signature:
         return _signature_of_calls(self.function, self.takes_context)
-
-
-def _is_none_a_value(template: str, name: str, arguments: Sequence[Any]) -> bool:
-    """Whether None in an id says what the call is about, as in `digest(team=None)` for all teams.
-
-    It does if the call passes nothing else, so that only equal calls share the id. But a `dedup_id` that is just
-    one field is an idempotency key, and equal calls without one must all run.
-    """
-    passes_only_none = all(argument is None for argument in arguments)
-    return passes_only_none and not (name == "dedup_id" and is_single_field(template))
 
 
 def key_bytes(value: object, name: str) -> bytes | None:
