@@ -26,6 +26,11 @@ def as_given_up(error: str) -> str:
     return kept.decode(errors="ignore") + _GIVEN_UP
 
 
+def without_given_up(error: str) -> str:
+    """Return an error as its task has raised it, because programs compare that text."""
+    return error.removesuffix(_GIVEN_UP)
+
+
 def is_given_up(state: str, error: str) -> bool:
     """Whether a message with this state and last error only waits for its expiry."""
     return state == "delayed" and error.endswith(_GIVEN_UP)

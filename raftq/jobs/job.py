@@ -4,6 +4,7 @@
 """
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Generic, Protocol, TypeVar
 
 from raftq.calls.aborts import WAIT_SECONDS
@@ -14,6 +15,7 @@ from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
 from raftq.errors import RaftqError
+from raftq.failures import without_given_up
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.outcomes import FinishedJob, result_of
@@ -113,11 +115,11 @@ class Job(Generic[Result_co]):
         Raises:
             RaftqError: The cluster is unavailable.
         """
-        return self._backend.run(self._tracker.status())
+        return self._backend.run(self._status())
 
     async def astatus(self) -> MessageStatus:
         """The async form of `status`."""
-        return await self._backend.run_async(self._tracker.status())
+        return await self._backend.run_async(self._status())
 
     def result(self, timeout: Duration | None = None) -> Result_co:
         """Wait for the job to end, through its retries and through outages, and return its value.
@@ -213,6 +215,10 @@ class Job(Generic[Result_co]):
     async def aprogress(self) -> Progress | None:
         """The async form of `progress`."""
         return await self._backend.run_async(self._tracker.progress())
+
+    async def _status(self) -> MessageStatus:
+        status = await self._tracker.status()
+        return replace(status, error=without_given_up(status.error))
 
     def _warn_if_waiting(self, seconds: float | None) -> None:
         if not self._tracker.has_ended:

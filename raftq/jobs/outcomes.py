@@ -28,6 +28,7 @@ from raftq.client.administration.message_status import UNFINISHED as UNFINISHED 
 from raftq.client.results import MessageStatus
 from raftq.endings import CANCELLED, DELIVERY_LIMIT
 from raftq.errors import JobFailed, JobNotFound, RaftqError
+from raftq.failures import without_given_up
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.results import may_name_class, read_result, write_result
 from raftq.worker.logs import describe, escape, log
@@ -249,7 +250,7 @@ def result_of(
 def _failure(
     job_id: str, status: MessageStatus, outcome: JobOutcome | None, *, is_at_own_limit: bool
 ) -> JobFailed:
-    error, trace = status.error, ""
+    error, trace = without_given_up(status.error), ""
     if (
         outcome is not None
         and outcome.state == "dead"

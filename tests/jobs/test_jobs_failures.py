@@ -17,8 +17,10 @@ from support.waiting import until
 
 from raftq import AsyncClient
 from raftq.calls.run_now import RunNow
-from raftq.errors import InvalidArgument, InvalidCall, MessageTooLarge
+from raftq.client.results import MessageStatus
+from raftq.errors import InvalidArgument, InvalidCall, JobFailed, MessageTooLarge
 from raftq.jobs import Jobs, Retry, current
+from raftq.jobs.outcomes import FinishedJob, result_of
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs
@@ -325,6 +327,24 @@ def test_on_failure_follows_the_last_attempt_before_an_expiry(
     jobs.worker(burst=True).run()
     assert (noted, job.status().state) == (expected, "delayed")
     assert job.run_now() == (not noted)
+
+
+def test_a_given_up_job_reports_the_error_of_its_task(create, client, prefix):
+    def decline(order):
+        raise ValueError("declined")
+
+    jobs = create(queue_options={"backoff": "1h", "message_ttl": "20m"})
+    charge, noted = declare(jobs, decline)
+    job = charge.enqueue(17)
+    jobs.worker(burst=True).run()
+    assert noted == [17]
+    assert job.status().error == "ValueError: declined"
+    assert asyncio.run(job.astatus()) == job.status()
+    [stored] = client.message_status(prefix + "default", [(0, 0)])
+    expired = FinishedJob(MessageStatus("dead", "expired", stored.error), None)
+    with pytest.raises(JobFailed) as failure:
+        result_of(job.id, expired, keeps_result=False, declares_value=False)
+    assert failure.value.error == "ValueError: declined"
 
 
 def test_no_tool_runs_a_job_early_after_its_on_failure(create, cluster, prefix):
