@@ -440,3 +440,22 @@ def test_an_abort_finds_an_unrecorded_send_that_nearly_fills_its_queue(monkeypat
         scenario.start_worker("w1")
         assert scenario.run(job.wait(20)).status.reason == "cancelled"
         assert scenario.run(scenario.client.describe_queue("default")).depth == 0
+
+
+def test_a_burst_worker_stays_for_a_flow_whose_full_queue_has_drained(monkeypatch):
+    with simulated(12, monkeypatch, max_messages=1) as (world, scenario):
+        scenario.run(scenario.start_flow(0, [2], delay=22))
+        scenario.start_worker("w1")
+        world.run(20)
+        process, dispatcher, _ = scenario.dispatchers["w1"]
+
+        def has_work():
+            task = process.spawn(dispatcher._policy.supervised.has_other_work())
+            world.until(task.done, 60)
+            return task.result()
+
+        assert not has_work()
+        world.until(lambda: scenario.succeeded, 60)
+        world.run(1)
+        assert len(scenario.run(scenario.stored())) == 1
+        assert has_work()

@@ -255,6 +255,10 @@ class FlowConsumer:
                 statuses = await self._client.message_status(queue, receipts)
                 if any(status.state not in UNFINISHED for status in statuses):
                     return True
+        for queue in self._leases.full_queues():
+            with suppress(AccessDenied, QueueNotFound):
+                if await self._targets.has_space(queue):
+                    return True
         if self._is_refused or not await may_exist(self._client, self._name):
             return self._leases.busy > 0
         with suppress(AccessDenied, QueueNotFound):

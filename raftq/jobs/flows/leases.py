@@ -49,6 +49,8 @@ class FlowLease:
         self.message = message
         self.confirmed_at = confirmed_at
         self.awaited: FlowMember | None = None
+        self.full_queue: str | None = None
+        """The queue in which the flow waits for space."""
         self.task: asyncio.Task[None] | None = None
         self._leases = leases
 
@@ -60,14 +62,18 @@ class FlowLease:
         await self._leases.confirm(self, is_in_doubt=is_in_doubt)
 
     @contextmanager
-    def idle(self, awaited: FlowMember | None = None) -> Iterator[None]:
+    def idle(
+        self, awaited: FlowMember | None = None, *, full_queue: str | None = None
+    ) -> Iterator[None]:
         """Count the flow as idle, so that others can be received. Raises: Requeue if the worker is full."""
         self._leases.begin_wait()
         self.awaited = awaited
+        self.full_queue = full_queue
         try:
             yield
         finally:
             self.awaited = None
+            self.full_queue = None
             self._leases.end_wait()
 
     async def to_the_end(self, work: Coroutine[Any, Any, Result]) -> Result:
@@ -95,6 +101,9 @@ class FlowLeases:
 
     def awaited(self) -> list[FlowMember]:
         return [lease.awaited for lease in self._in_flight if lease.awaited is not None]
+
+    def full_queues(self) -> list[str]:
+        return sorted({lease.full_queue for lease in self._in_flight if lease.full_queue})
 
     async def wait_for_capacity(self) -> int:
         """Wait until the worker can take more flows, and return how many."""

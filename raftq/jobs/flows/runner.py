@@ -183,8 +183,8 @@ class FlowRunner:
             steps = enumerate(self._plan.steps)
             await self._record_ended(next(step for step, own in steps if first in own))
 
-    async def _pause(self, pauses: Iterator[float]) -> None:
-        with self._lease.idle():  # The worker may take other flows meanwhile.
+    async def _pause(self, pauses: Iterator[float], *, full_queue: str | None = None) -> None:
+        with self._lease.idle(full_queue=full_queue):  # The worker may take other flows meanwhile.
             await asyncio.sleep(min(next(pauses), self._services.look_seconds))
 
     async def _advance(self) -> None:
@@ -287,7 +287,7 @@ class FlowRunner:
                     await self._leave_to_others(str(unsent))
                 if isinstance(unsent.error, QueueFull) and journal.state.problem != str(unsent):
                     await journal.append(Waiting(problem=str(unsent)))
-            await self._pause(pauses)
+                await self._pause(pauses, full_queue=unsent.full_queue)
             if await journal.is_outdated():  # It may have an abort.
                 raise _RereadJournal
 

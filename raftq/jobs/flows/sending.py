@@ -73,11 +73,12 @@ class CannotSend(Exception):
 
 
 class Unsent(Exception):
-    """Some calls are not stored, because of `error`."""
+    """Some calls are not stored, because of `error`. `full_queue` is a queue that is at its `max_messages`."""
 
-    def __init__(self, error: RaftqError) -> None:
+    def __init__(self, error: RaftqError, *, full_queue: str | None = None) -> None:
         super().__init__(describe(error))
         self.error = error
+        self.full_queue = full_queue
 
 
 class TargetQueues:
@@ -137,8 +138,16 @@ class TargetQueues:
             return await self._limit_to_space(queue.name, count)
         except QueueNotFound:
             return 1  # The send creates it again.
+        except QueueFull as error:
+            raise Unsent(error, full_queue=queue.name) from error
         except RaftqError as error:
             raise send_error(error) from error
+
+    async def has_space(self, name: str) -> bool:
+        """Return whether a queue is below its `max_messages`. Raises: RaftqError."""
+        queue = await self._client.describe_queue(name)
+        limit: int = queue.config.get("max_messages", 0)
+        return not limit or queue.depth < limit
 
     async def _limit_to_space(self, name: str, count: int) -> int:
         """Return how many of `count` messages the queue takes. Raises: QueueFull, or another RaftqError."""
