@@ -32,7 +32,7 @@ AbortLog = JobLog[JobRecord]
 
 
 def abort_log(client: BaseClient[Any], application: ApplicationInfo) -> AbortLog:
-    return JobLog(client, application, ABORTS_LOG, JobRecord, retention=None)
+    return JobLog(client, application, ABORTS_LOG, JobRecord, retention="365d")
 
 
 async def abort(

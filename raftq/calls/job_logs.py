@@ -5,9 +5,9 @@ Workers, `Job` handles and the tools share these logs. Each keeps one record for
 Rules:
 1. The first write creates a log, so an application that uses neither has none.
 2. A record counts only for the call that it names. Positions recur in a queue that is created again.
-3. Retention removes progress. Workers renew that of jobs that can still run.
-4. Aborts have no retention, or an aborted job would start after a long absence of workers. Workers remove
-   those of ended jobs.
+3. Retention removes every record. Workers renew those of jobs that can still run.
+4. Aborts are retained for a year, or an aborted job would start after some days without workers. Workers
+   remove those of ended jobs sooner if they may.
 """
 
 import hashlib
@@ -86,13 +86,13 @@ class JobLog(Generic[Record]):
         name: str,
         kind: type[Record],
         *,
-        retention: str | None,
+        retention: str,
     ) -> None:
         self.client = client
         self.name = application.prefix + name
         self._application = application
         self._kind = kind
-        self.retention = retention
+        self._retention = retention
         """The `retain_seconds` with which the log is created."""
 
     async def find(self) -> QueueSummary | None:
@@ -117,7 +117,7 @@ class JobLog(Generic[Record]):
                 index_keys=True,
                 keep_last=1,
                 forget_keys=True,  # A key without records is dropped from the index.
-                retain_seconds=self.retention,
+                retain_seconds=self._retention,
                 encrypted=self._needs_encryption(queue),
                 exist_ok=True,
             )

@@ -30,7 +30,7 @@ FLOWS_QUEUE: Final = flow_queues.NAME
 
 _ONE_RECORD_PER_JOB: Final = "--index-keys --keep-last 1 --forget-keys"
 CREATE_FLAGS: Final = {
-    ABORTS_LOG: _ONE_RECORD_PER_JOB,
+    ABORTS_LOG: f"{_ONE_RECORD_PER_JOB} --retain-seconds 365d",
     PROGRESS_LOG: f"{_ONE_RECORD_PER_JOB} --retain-seconds 7d",
     SCHEDULES_LOG: "--retain-seconds 7d --retain-bytes 2MiB",
     FAILURES_LOG: "--retain-seconds 7d --retain-bytes 16MiB",

@@ -302,7 +302,8 @@ def test_an_abort_stays_until_a_worker_has_seen_its_job_end(monkeypatch):
         job = scenario.run(scenario.enqueue(ENDLESS))
         messages = scenario.run(client.receive("default", wait=5, visibility_timeout=600))
         assert not scenario.run(job.abort(0))
-        assert not scenario.run(client.get_queue("raftq-aborts")).config.get("retain_seconds_us")
+        log = scenario.run(client.get_queue("raftq-aborts"))
+        assert log.options["retain_seconds"] == 365 * 86_400
         scenario.start_worker("w1")
         world.run(6)
         assert scenario.run(read_record()).messages

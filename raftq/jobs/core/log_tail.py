@@ -1,10 +1,11 @@
 """Reads an application's abort log or progress log in order, and keeps each record as long as its job needs it.
 
-Each worker rewrites the old records of jobs that can still run. Retention deletes the other progress records,
-and workers delete the other aborts.
+Each worker rewrites the old records of jobs that can still run. Retention deletes the others. Aborts
+have a long retention, so workers with the manage permission delete those sooner.
 """
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, Container
 from contextlib import aclosing, suppress
 from typing import Final, Generic
@@ -20,7 +21,7 @@ from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem
 _RENEWAL_SECONDS_MAX: Final = 60.0
 _PASSES_PER_RETENTION: Final = 8
 _REVIEW_SECONDS: Final = 86_400.0
-"""When a record without retention is reviewed. Until then, it can stop an attempt whose worker was cut off."""
+"""The age at which an ended job's abort is removed. Until then, it can stop an attempt whose worker was cut off."""
 
 
 class LogTail(Generic[Record]):
@@ -65,11 +66,14 @@ class LogTail(Generic[Record]):
 
 
 class RecordRenewer(Generic[Record]):
-    """Reviews the records of jobs in `queues` after half of their retention, and renews or removes them."""
+    """Renews the old records of jobs that are still in `queues`. With `removes_ended`, it removes those of ended ones."""
 
-    def __init__(self, log: JobLog[Record], queues: Container[str]) -> None:
+    def __init__(
+        self, log: JobLog[Record], queues: Container[str], *, removes_ended: bool = False
+    ) -> None:
         self._log = log
         self._queues = queues
+        self._removes_ended = removes_ended
         self._tail = LogTail(log)
         self.is_log_absent = False
         """Whether the log was missing or forbidden when it was last checked."""
@@ -79,13 +83,10 @@ class RecordRenewer(Generic[Record]):
         pause = _RENEWAL_SECONDS_MAX
         while True:
             try:
-                found = await self._find()
-                retention = found.config.get("retain_seconds_us", 0) / SECOND_US if found else 0
-                if found and retention:
+                if found := await self._find():
+                    retention = found.config.get("retain_seconds_us", 0) / SECOND_US or math.inf
                     pause = min(retention / _PASSES_PER_RETENTION, _RENEWAL_SECONDS_MAX)
                     await self._renew_older(found, retention / 2)
-                elif found:
-                    await self._renew_older(found, _REVIEW_SECONDS)
             except RaftqError as error:
                 if not error.retriable:
                     warn_of_problem(self._log.name, error)
@@ -99,19 +100,22 @@ class RecordRenewer(Generic[Record]):
         return found
 
     async def _renew_older(self, found: QueueSummary, seconds: float) -> None:
-        clock = self._log.client._router.outside.clock  # noqa: SLF001 - the simulator replaces it.
+        client = self._log.client
+        may_remove = self._removes_ended and await is_granted(client, "manage", found.name)
+        if may_remove:
+            seconds = min(seconds, _REVIEW_SECONDS)
+        clock = client._router.outside.clock  # noqa: SLF001 - the simulator replaces it.
         newest = clock.wall() / SECOND_US - seconds
         async with aclosing(self._tail.read(found, follow=False)) as records:
             async for record, written_at in records:
                 if written_at > newest:
                     return
                 if not record.has_ended and record.job.place.queue in self._queues:
-                    await self._renew(found, record)
+                    await self._renew(found, record, may_remove=may_remove)
 
-    async def _renew(self, found: QueueSummary, record: Record) -> None:
-        client = self._log.client
-        if await runnable_job(client, record.job) is None:
-            if self._log.retention is None and await is_granted(client, "manage", found.name):
+    async def _renew(self, found: QueueSummary, record: Record, *, may_remove: bool) -> None:
+        if await runnable_job(self._log.client, record.job) is None:
+            if may_remove:
                 await self._log.remove(record)
             return
         latest, version = await self._log.read(record.job.place)

@@ -37,7 +37,7 @@ class ApplicationMonitor:
         progress = progress_log(client, application)
         self._aborts = AbortWatch(aborts, queues)
         # A renewer rewrites the records of unfinished jobs before retention deletes them.
-        self._abort_renewal = RecordRenewer(aborts, queues)
+        self._abort_renewal = RecordRenewer(aborts, queues, removes_ended=True)
         self._progress = CheckedProgressLog(progress)  # It checks permissions and encryption.
         self._progress_renewal = RecordRenewer(progress, queues)
         self.wait_until_ready = self._aborts.wait_until_ready
