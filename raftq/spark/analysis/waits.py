@@ -59,7 +59,8 @@ def waits_of(periods: pa.Table, scope: AnalysisScope) -> pa.Table:
     # A message that was due before the source begins has waited at least since it was first seen.
     due = coalesce(micros(periods["due_at"]), micros(periods["due_by"]))
     names = _names(periods)
-    is_flow = is_among(names, list(filter(holds_flows, names.unique().to_pylist())))
+    flow_queues = [name for name in names.unique().to_pylist() if name and holds_flows(name)]
+    is_flow = is_among(names, flow_queues)
     first_due = np.where(is_flow, due, np.fmin(micros(periods["first_due_at"]), due))
     is_given_back = _flags(periods, "is_given_back") & ~is_flow
     wait_end = coalesce(delivered, micros(periods["left_at"]))
