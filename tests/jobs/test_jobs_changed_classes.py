@@ -4,13 +4,13 @@ import random
 import re
 import subprocess
 import sys
-from dataclasses import field, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum, Flag, IntEnum, IntFlag, StrEnum
 from itertools import product
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 from uuid import UUID
 
 import jobs_typed_app
@@ -249,6 +249,33 @@ def test_a_remote_on_failure_may_have_its_own_names(create):
     jobs.worker(burst=True).run()
     other.worker(burst=True).run()
     assert seen == ["NORMAL", "ROT"]
+
+
+Item = TypeVar("Item")
+
+
+@dataclass
+class Box(Generic[Item]):
+    item: Item
+
+
+def test_a_remote_on_failure_gets_the_member_of_the_same_name_in_a_generic_class(create):
+    jobs, other, seen = create(), create(), []
+    before = Enum("Action", "REMIND DELETE")
+    after = Enum("Action", "DELETE REMIND")
+
+    @jobs.task(name="act", delivery_limit=1, on_failure=jobs.remote("note", queue="notes"))
+    def act(box: Box[before]):
+        raise ValueError(box)
+
+    @other.task(name="note", queue="notes")
+    def note(box: Box[after]):
+        seen.append(box.item.name)
+
+    act.enqueue(Box(before.REMIND))
+    jobs.worker(burst=True).run()
+    other.worker(burst=True).run()
+    assert seen == ["REMIND"]
 
 
 def test_an_enum_can_take_the_members_that_it_lacks():

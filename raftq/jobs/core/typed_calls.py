@@ -22,7 +22,7 @@ from raftq.jobs.values.hints import TypeHint
 from raftq.jobs.values.kinds import HINTED, PLAIN, TYPED, kind_of
 from raftq.jobs.values.reading import read, read_unvalidated
 from raftq.jobs.values.refusals import UNDESCRIBED, Misfit, advice_for
-from raftq.jobs.values.sent_shapes import inferred_shape, shape_to_send
+from raftq.jobs.values.sent_shapes import inferred_shape, remote_shape, shape_to_send
 from raftq.jobs.values.shapes import Shape, local_shape, telling_hints
 from raftq.jobs.values.translating import is_unchanged, read_changed
 from raftq.jobs.values.writing import write, write_all_fields
@@ -138,7 +138,7 @@ def _write_checked(
         check_no_field_dropped(data, write_all_fields(received))  # It names the cause better.
         raise
     if is_remote:
-        return data, inferred_shape(data, value, is_extended=is_extended)
+        return data, remote_shape(data, hints, is_extended=is_extended)
     return data, shape_to_send(data, hints, is_extended=is_extended)
 
 
@@ -154,7 +154,7 @@ def _hinted_shape(value: Any, hints: Sequence[TypeHint], *, is_remote: bool) -> 
         if kind_of(received) != PLAIN:
             check_same(value, received)
             if is_remote:
-                return inferred_shape(value, value, is_extended=False)
+                return remote_shape(value, hints, is_extended=False)
             return shape_to_send(value, hints, is_extended=False)
     return None
 

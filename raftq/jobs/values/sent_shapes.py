@@ -59,7 +59,12 @@ def shape_to_send(
 def inferred_shape(data: Any, value: Any, *, is_extended: bool) -> dict[str, Any]:
     """The shape of a value whose sender has no annotation for it."""
     hint = TypeHint(_annotation_of([value]))
-    shape = shape_to_send(data, [hint], is_extended=is_extended, keeps_numbering=True)
+    return remote_shape(data, [hint], is_extended=is_extended)
+
+
+def remote_shape(data: Any, hints: Sequence[TypeHint], *, is_extended: bool) -> dict[str, Any]:
+    """The shape of a value whose worker may have other annotations than these."""
+    shape = shape_to_send(data, hints, is_extended=is_extended, keeps_numbering=True)
     return shape | {"is_inferred": True}
 
 
