@@ -146,6 +146,8 @@ class DispatchedJob:
     """Whether the job has failed, and will expire before its next attempt."""
     is_given_up: bool = False
     """Whether `job_dying` reports its failure ahead of that expiry, so that nobody may run it early."""
+    earlier_error: str = ""
+    """The last error of its earlier attempts. It is read only for an expiring job whose attempt has none."""
 
     @property
     def control(self) -> JobControl:
@@ -578,12 +580,10 @@ class JobDispatcher:
             return
         delay = self._next_delay(consumer, job, report, reason)
         if handler is not None and _log_ending(consumer, job, report, reason):
-            await self._before_dead_letter(
-                consumer, job, _last_error(job, reason), is_stuck=is_stuck
-            )
+            await self._before_dead_letter(consumer, job, reason, is_stuck=is_stuck)
         nack = job.own_nack
         if nack is not None and consumer.is_unsettled(job.message):
-            error = _stored_error(job, _reason_of(nack))
+            error = _stored_error(job, _last_error(job, reason))
             await consumer.settle_nack([job.message], **(nack | {"reason": error}))
         else:
             await self._settle(consumer, job, report, reason, delay)
@@ -615,7 +615,7 @@ class JobDispatcher:
         return is_final and job.supervised.job_dying(message) is not None
 
     async def _before_dead_letter(
-        self, consumer: PolledConsumer, job: DispatchedJob, error: str, *, is_stuck: bool
+        self, consumer: PolledConsumer, job: DispatchedJob, reason: Outcome, *, is_stuck: bool
     ) -> None:
         """Await the work of `job_dying`, and free the slot if that is slow.
 
@@ -635,7 +635,9 @@ class JobDispatcher:
 
         timer = self._loop.call_later(_DYING_SECONDS, free_slot)
         try:
-            await self._store(consumer, job, work(error))
+            if job.is_expiring and not _own_error(job, reason) and self._monitoring is not None:
+                job.earlier_error = await self._monitoring.last_error(job.message)
+            await self._store(consumer, job, work(_last_error(job, reason)))
         finally:
             timer.cancel()
 
@@ -781,11 +783,18 @@ def _reason_of(nack: NackOptions) -> str:
     return nack["reason"] or "the application has nacked its message"
 
 
+def _own_error(job: DispatchedJob, reason: Outcome) -> str:
+    """Return the error of this attempt. A postponement has none."""
+    return str(reason or "") if job.own_nack is None else job.own_nack["reason"]
+
+
 def _last_error(job: DispatchedJob, reason: Outcome) -> str:
     """Return the error of a job that has failed for good."""
+    if error := _own_error(job, reason) or job.earlier_error:
+        return error
     if job.own_nack is not None:
         return _reason_of(job.own_nack)
-    return str(reason or "the job expires before its next attempt")
+    return "the job expires before its next attempt"
 
 
 def _stored_error(job: DispatchedJob, error: str) -> str:

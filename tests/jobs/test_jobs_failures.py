@@ -329,6 +329,27 @@ def test_on_failure_follows_the_last_attempt_before_an_expiry(
     assert job.run_now() == (not noted)
 
 
+@pytest.mark.parametrize("is_own_nack", [False, True])
+def test_a_job_that_is_postponed_past_its_expiry_keeps_its_last_error(jobs, is_own_nack):
+    errors = []
+    note = jobs.task(name="note")(lambda: errors.append(current().failure.error))
+
+    @jobs.task(name="charge", on_failure=note, expires="2h", backoff="1h")
+    def charge():
+        if current().attempt == 1:
+            raise ValueError("declined")
+        if not is_own_nack:
+            raise Retry("1d", count=False)
+        current().message.nack(delay="1d", count=False)
+
+    job = charge.enqueue()
+    jobs.worker(burst=True).run()
+    assert job.run_now()
+    jobs.worker(burst=True).run()
+    assert errors == [job.status().error] == ["ValueError: declined"]
+    assert not job.run_now()
+
+
 def test_a_given_up_job_reports_the_error_of_its_task(create, client, prefix):
     def decline(order):
         raise ValueError("declined")

@@ -5,13 +5,16 @@ The generic worker (`raftq.worker`) knows only the `JobMonitor` protocol. This i
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from raftq.calls.aborts import abort_log
-from raftq.calls.job_logs import ApplicationInfo, JobRef
+from raftq.calls.job_logs import ApplicationInfo, JobRef, runnable_job
 from raftq.calls.progress import progress_log
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
+from raftq.errors import RaftqError
+from raftq.failures import without_given_up
 from raftq.jobs.core.abort_watch import AbortWatch
 from raftq.jobs.core.log_tail import RecordRenewer
 from raftq.jobs.core.progress_store import AttemptProgress, CheckedProgressLog
@@ -35,6 +38,7 @@ class ApplicationMonitor:
         application = application_with(settings)
         aborts = abort_log(client, application)
         progress = progress_log(client, application)
+        self._client = client
         self._aborts = AbortWatch(aborts, queues)
         # A renewer rewrites the records of unfinished jobs before retention deletes them.
         self._abort_renewal = RecordRenewer(aborts, queues, removes_ended=True)
@@ -59,6 +63,13 @@ class ApplicationMonitor:
 
     async def cancel(self, message: BaseMessage) -> None:
         await self._aborts.finish(_job_in(message))
+
+    async def last_error(self, message: BaseMessage) -> str:
+        job = JobRef.of_message(message)
+        with suppress(RaftqError):
+            if job is not None and (held := await runnable_job(self._client, job)) is not None:
+                return without_given_up(held.detail.error)
+        return ""
 
     def progress_store(
         self, message: BaseMessage, is_held: Callable[[], Awaitable[bool]]
