@@ -256,3 +256,20 @@ def test_an_abort_ends_a_flow_whose_on_failure_waits_for_space(create, cluster):
     with working(jobs, "default"):
         until(lambda: with_journal(cluster, flow.job).death)
         assert flow.job.abort(timeout=30)
+
+
+def test_a_full_queue_does_not_hold_back_the_members_in_another(create, client, prefix):
+    jobs = create()
+    client.create_queue(prefix + "stalled", max_messages=4, dedup_window="1d")
+    client.create_queue(prefix + "default", max_messages=2, dedup_window="1d")
+    runs = []
+    stalled = jobs.task(name="stalled", queue="stalled")(lambda: None).using(delay="1h")
+    served = jobs.task(name="served")(lambda number: runs.append(number))  # noqa: PLW0108
+    with jobs.flow() as flow:
+        for _ in range(5):
+            flow.add(stalled)
+        for number in range(7):
+            flow.add(served, number)
+    jobs.worker(burst=True).run()
+    assert sorted(runs) == list(range(7))
+    assert client.describe_queue(prefix + "stalled").depth == 4

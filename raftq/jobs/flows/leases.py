@@ -5,7 +5,7 @@ consumer is not used: it keeps at most 10,000 messages in flight, and further fl
 """
 
 import asyncio
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
@@ -49,8 +49,8 @@ class FlowLease:
         self.message = message
         self.confirmed_at = confirmed_at
         self.awaited: FlowMember | None = None
-        self.full_queue: str | None = None
-        """The queue in which the flow waits for space."""
+        self.full_queues: Sequence[str] = ()
+        """The queues in which the flow waits for space."""
         self.task: asyncio.Task[None] | None = None
         self._leases = leases
 
@@ -63,17 +63,17 @@ class FlowLease:
 
     @contextmanager
     def idle(
-        self, awaited: FlowMember | None = None, *, full_queue: str | None = None
+        self, awaited: FlowMember | None = None, *, full_queues: Sequence[str] = ()
     ) -> Iterator[None]:
         """Count the flow as idle, so that others can be received. Raises: Requeue if the worker is full."""
         self._leases.begin_wait()
         self.awaited = awaited
-        self.full_queue = full_queue
+        self.full_queues = full_queues
         try:
             yield
         finally:
             self.awaited = None
-            self.full_queue = None
+            self.full_queues = ()
             self._leases.end_wait()
 
     async def to_the_end(self, work: Coroutine[Any, Any, Result]) -> Result:
@@ -103,7 +103,7 @@ class FlowLeases:
         return [lease.awaited for lease in self._in_flight if lease.awaited is not None]
 
     def full_queues(self) -> list[str]:
-        return sorted({lease.full_queue for lease in self._in_flight if lease.full_queue})
+        return sorted({queue for lease in self._in_flight for queue in lease.full_queues})
 
     async def wait_for_capacity(self) -> int:
         """Wait until the worker can take more flows, and return how many."""

@@ -59,7 +59,7 @@ from raftq.jobs.flows.endings import (
 from raftq.jobs.flows.leases import FlowLease, Requeue
 from raftq.jobs.flows.queues import unencrypted
 from raftq.jobs.flows.records import StepRecords
-from raftq.jobs.flows.sending import CannotSend, FlowCalls, TargetQueues, Unsent
+from raftq.jobs.flows.sending import CannotSend, FlowCalls, SentPart, TargetQueues, Unsent
 from raftq.jobs.on_failure import call_bytes_max
 from raftq.jobs.outcomes import UNFINISHED, JobOutcome, decode_outcome, without_shape
 from raftq.limits import MIB
@@ -147,6 +147,7 @@ class FlowRunner:
         # Reads a large step's results in one scan of the result log.
         self._records = StepRecords(services.client, services.results.name)
         self._last_result: JobOutcome | None = None
+        self._last_part = SentPart()
         self._checked_at = 0.0
         """When this runner last recorded all successes so far."""
 
@@ -183,8 +184,9 @@ class FlowRunner:
             steps = enumerate(self._plan.steps)
             await self._record_ended(next(step for step, own in steps if first in own))
 
-    async def _pause(self, pauses: Iterator[float], *, full_queue: str | None = None) -> None:
-        with self._lease.idle(full_queue=full_queue):  # The worker may take other flows meanwhile.
+    async def _pause(self, pauses: Iterator[float], *, full_queues: Sequence[str] = ()) -> None:
+        # The worker may take other flows meanwhile.
+        with self._lease.idle(full_queues=full_queues):
             await asyncio.sleep(min(next(pauses), self._services.look_seconds))
 
     async def _advance(self) -> None:
@@ -266,14 +268,16 @@ class FlowRunner:
         # A queue can stay full for longer than the results of the earlier parts last (rule 2).
         if now(self._client) - self._checked_at >= self._services.look_seconds:
             await self._record_ended(step)
-        await self._calls.send_part(step, members)
+        self._last_part = await self._calls.send_part(step, members)
 
     async def _wait_for_space(self, step: int) -> None:
         """Let some of the members end, so that the next part is not tiny. Other jobs may free space first."""
         rest = await self._record_ended(step)
-        if rest.unfinished:
+        part = self._last_part
+        # A queue that took nothing may be stalled, and must not set the pace of the others.
+        if unfinished := [each for each in rest.unfinished if each.queue in part.queues]:
             seconds = min(_RETRY_SECONDS.limit, self._services.look_seconds)
-            await self._wait_for_middle(rest.unfinished, seconds)
+            await self._wait_for_middle(unfinished, seconds, full_queues=part.full_queues)
 
     async def _send_with_retries(self, send: Callable[[], Awaitable[None]]) -> None:
         """Retry `send` through a full queue or an outage; other errors go by rule 4. Raises: CannotSend, Requeue."""
@@ -287,7 +291,7 @@ class FlowRunner:
                     await self._leave_to_others(str(unsent))
                 if isinstance(unsent.error, QueueFull) and journal.state.problem != str(unsent):
                     await journal.append(Waiting(problem=str(unsent)))
-                await self._pause(pauses, full_queue=unsent.full_queue)
+                await self._pause(pauses, full_queues=unsent.full_queues)
             if await journal.is_outdated():  # It may have an abort.
                 raise _RereadJournal
 
@@ -406,10 +410,12 @@ class FlowRunner:
         if not await self._wait_for_middle(unfinished, self._services.look_seconds):
             raise _RereadJournal
 
-    async def _wait_for_middle(self, unfinished: Sequence[FlowMember], seconds: float) -> bool:
+    async def _wait_for_middle(
+        self, unfinished: Sequence[FlowMember], seconds: float, *, full_queues: Sequence[str] = ()
+    ) -> bool:
         """Return whether the middle member has ended in time. In order or in reverse, half have ended by then."""
         member = unfinished[len(unfinished) // 2]
-        with self._lease.idle(member), suppress(TimeoutError):
+        with self._lease.idle(member, full_queues=full_queues), suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._services.waits.finished(member.queue, member.receipt)
                 return True

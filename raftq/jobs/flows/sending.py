@@ -11,7 +11,7 @@ Rules:
 2. A worker confirms that it still has the flow before each send. A worker that was paused for longer than
    the dedup window would otherwise repeat what its successor has sent.
 3. A queue with a size limit gets a step in parts that fit. A send that waits for space holds up an abort
-   and a stopping worker, and leaves its calls in doubt.
+   and a stopping worker, and leaves its calls in doubt. A full queue does not hold back the others' parts.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ import hashlib
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -73,12 +73,21 @@ class CannotSend(Exception):
 
 
 class Unsent(Exception):
-    """Some calls are not stored, because of `error`. `full_queue` is a queue that is at its `max_messages`."""
+    """Some calls are not stored, because of `error`. `full_queues` are at their `max_messages`."""
 
-    def __init__(self, error: RaftqError, *, full_queue: str | None = None) -> None:
+    def __init__(self, error: RaftqError, *, full_queues: Sequence[str] = ()) -> None:
         super().__init__(describe(error))
         self.error = error
-        self.full_queue = full_queue
+        self.full_queues = full_queues
+
+
+class SentPart(NamedTuple):
+    """The queues of one part of a step, by their names in the cluster."""
+
+    queues: Sequence[str] = ()
+    """Those that have got calls."""
+    full_queues: Sequence[str] = ()
+    """Those that only their `max_messages` has kept from getting more."""
 
 
 class TargetQueues:
@@ -139,7 +148,7 @@ class TargetQueues:
         except QueueNotFound:
             return 1  # The send creates it again.
         except QueueFull as error:
-            raise Unsent(error, full_queue=queue.name) from error
+            raise Unsent(error, full_queues=[queue.name]) from error
         except RaftqError as error:
             raise send_error(error) from error
 
@@ -186,18 +195,34 @@ class FlowCalls:
         self._lease = lease
         self._headers = tracing.continuing(lease.message.headers) | (plan.headers or {}) or None
 
-    async def send_part(self, step: int, members: range) -> None:
+    async def send_part(self, step: int, members: range) -> SentPart:
         """Send the step's members that are in doubt, or else the unsent ones that fit. Record their receipts."""
         state, calls = self._journal.state, self._plan.calls
         unsent = state.unsent(members if state.intent is None else state.intent.members)
         queues = await self._targets.check((calls[member].queue for member in unsent), self._plan)
-        part = []
+        part: list[int] = []
+        used_queues: list[str] = []
+        full_queues: list[str] = []
+        refusals: list[RaftqError] = []
         for name, queue in queues.items():
             own = [member for member in unsent if calls[member].queue == name]
-            count = await self._targets.count_fitting(queue, [calls[member] for member in own])
+            try:
+                count = await self._targets.count_fitting(queue, [calls[member] for member in own])
+            except Unsent as refusal:
+                if not refusal.full_queues:
+                    raise
+                refusals.append(refusal.error)
+                full_queues.append(queue.name)
+                continue
             part += own[:count]
+            used_queues.append(queue.name)
+            if count < len(own) and not queue.config.get("max_bytes"):
+                full_queues.append(queue.name)
+        if refusals and not part:
+            raise Unsent(refusals[0], full_queues=full_queues)
         # The lease is this worker's delivery of the flow. A stopping worker lets this send finish.
         await self._lease.to_the_end(self._send_part(step, part, queues))
+        return SentPart(queues=used_queues, full_queues=full_queues)
 
     async def _send_part(
         self, step: int, members: list[int], queues: dict[str, QueueSummary]
