@@ -10,8 +10,10 @@ import jobs_world as world
 import pytest
 from jobs_world import working
 from support.waiting import until
+from typer.testing import CliRunner
 
 from raftq.backoff import Backoff
+from raftq.cli.main import app as command_line
 from raftq.jobs import Aborted, JobFailed, Jobs, Retry, current
 from raftq.jobs.core.abort_watch import AbortWatch
 
@@ -264,3 +266,21 @@ def test_aborts_in_the_testing_mode(is_async):
         running = task.enqueue()
         assert asyncio.run(recorded.adrain()) == 1
         assert_cancelled(running)
+
+
+def test_the_command_admits_that_an_aborted_job_was_forwarded(
+    jobs, cluster, client, prefix, monkeypatch
+):
+    async def lose_the_race_with_forwarding(_watch, _job):
+        return False
+
+    monkeypatch.setattr(AbortWatch, "finish", lose_the_race_with_forwarding)
+    client.create_queue(prefix + "dead")
+    client.create_queue(prefix + "default", dead_letter_queue=prefix + "dead")
+    job = jobs.task(name="task", expires="10m")(report_for_ever).enqueue()
+    with working(jobs, visibility_timeout="1h"):
+        until(job.progress)
+        cluster.advance(601)
+        arguments = ["job", "abort", job.id, "--wait", "1m"]
+        result = CliRunner().invoke(command_line, arguments, env={"RAFTQ_URL": cluster.url})
+    assert "it is dead instead of cancelled. A retry may run it again" in result.output

@@ -71,6 +71,10 @@ def _text(found: JobDetails, state: str, servers: ServerOptions) -> str:
     job_id = found.id
     if state == "cancelled":
         return f"aborted {job_id}: it is cancelled"
+    if found.state in ABORTABLE and state in {"dead", "discarded"}:
+        # The abort itself may have stopped it, because a queue cannot cancel a job past its expiry.
+        warning = ". A retry may run it again" if state == "dead" else ""
+        return f"{job_id}: it has stopped, but it is {state} instead of cancelled{warning}"
     if state not in ABORTABLE:
         return f"left {job_id}: it has ended first, and its state is {state}"
     return (
