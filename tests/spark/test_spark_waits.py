@@ -87,6 +87,11 @@ def waits(leader):
     return joined(event_tables_of(1, replay, steps_of(replay, leader.entries))).events.to_pylist()
 
 
+def test_a_new_queue_states_its_limits_once_even_if_they_are_the_defaults():
+    events = waits(Leader(partitions=2))
+    assert [row["reason"] for row in events if row["event"] == "limits"] == ["{}"]
+
+
 def offsets_of(events):
     return [n for row in events for n in range(row["offset"], row["offset"] + row["count"])]
 

@@ -26,7 +26,6 @@ from raftq.spark.analysis.attempts import attempts_in
 from raftq.spark.analysis.datasets import Keyed
 from raftq.spark.analysis.interests import without_idle_pasts
 from raftq.spark.analysis.queries import aggregate
-from raftq.spark.analysis.queue_limits import LimitsChange
 from raftq.spark.analysis.reading import SpanReading, read_periods
 from raftq.spark.analysis.report import AnalysisReport, make_report
 from raftq.spark.analysis.scans import Source
@@ -147,10 +146,7 @@ def _aggregates(
         reading.periods, scope, pauses=pauses, logs=logs, tasks=reading.buckets, progress=progress
     )
     gaps = [*reading.gaps, *_early_ends(scope, span)]
-    limits: dict[str, list[LimitsChange]] = {}
-    for queue, changes in summaries.limits_of(reading.marks).items():
-        name = reading.names.get(queue, f"#{queue}")
-        limits[name] = sorted([*limits.get(name, ()), *changes])
+    limits = summaries.limits_of(reading.marks, reading.names)
     groups: dict[str, frozenset[int]] = {}
     for group, queue in reading.served_queues:
         name = reading.names.get(queue, f"#{queue}")

@@ -232,9 +232,12 @@ class _EventRecorder:
             configure = decode(step.header)
             assert isinstance(configure, Configure)
             for partition in self._machine.partitions_of(configure.queue):
-                self.add_options(partition, index, now)
+                # A new queue states even the defaults, which end the limits of a deleted namesake.
+                self.add_options(partition, index, now, with_defaults=True)
 
-    def add_options(self, partition: Partition, index: int, now: int) -> None:
+    def add_options(
+        self, partition: Partition, index: int, now: int, *, with_defaults: bool = False
+    ) -> None:
         """Add a note for each option of the partition's queue that an analysis needs, if it has changed."""
         note = events.partition_event(LOG, partition, index=index, log_time=now)._replace(count=0)
         if partition.config.retain == "log" and partition.queue not in self._log_queues:
@@ -244,7 +247,8 @@ class _EventRecorder:
             self._paused_queues ^= {partition.queue}
             self.add_events([note._replace(event=PAUSED if partition.config.paused else RESUMED)])
         limits = QueueLimits.of(partition.config)
-        if limits != self._limits.get(partition.queue, QueueLimits()):
+        implied = None if with_defaults else QueueLimits()
+        if limits != self._limits.get(partition.queue, implied):
             self._limits[partition.queue] = limits
             self.add_events([note._replace(event=LIMITS, reason=limits.to_json())])
 

@@ -6,7 +6,7 @@ and end. A seam is a log index at which one read ends and the next begins.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -166,15 +166,39 @@ def pauses_of(marks: Sequence[LogMark], until: int, *, since: int = 0) -> dict[i
     return pauses
 
 
-def limits_of(marks: Iterable[LogMark]) -> dict[int, list[LimitsChange]]:
-    """By queue, each change of its limits, in the order of time."""
-    changes: dict[int, list[LimitsChange]] = defaultdict(list)
-    for mark in sorted(mark for mark in marks if mark.event == LIMITS):
-        known = changes[mark.queue]
-        limits = QueueLimits.from_json(mark.reason)
-        if not known or known[-1].limits != limits:
-            known.append(LimitsChange(mark.log_time / SECOND, limits))
+def limits_of(marks: Iterable[LogMark], names: Mapping[int, str]) -> dict[str, list[LimitsChange]]:
+    """By queue name, each change of its limits, in the order of time."""
+    changes: dict[str, list[LimitsChange]] = {}
+    newest: dict[str, int] = {}
+    for queue, change in _stated_limits(marks):
+        name = names.get(queue, f"#{queue}")
+        if queue < newest.get(name, queue):  # It is deleted, and a newer queue has its name.
+            continue
+        newest[name] = queue
+        known = changes.setdefault(name, [])
+        if known and known[-1].since == change.since:
+            known.pop()
+        if change.limits != (known[-1].limits if known else QueueLimits()):
+            known.append(change)
     return changes
+
+
+def _stated_limits(marks: Iterable[LogMark]) -> Iterator[tuple[int, LimitsChange]]:
+    """Yield a queue and its limits whenever the log states or implies them."""
+    witnesses: dict[int, set[int]] = defaultdict(set)  # The groups that would show a change.
+    for mark in sorted(marks):
+        since = mark.log_time / SECOND
+        if mark.event == LIMITS:
+            witnesses[mark.queue].add(mark.group)
+            yield mark.queue, LimitsChange(since, QueueLimits.from_json(mark.reason))
+        elif mark.event == DEPARTED:
+            witnesses[mark.queue].discard(mark.group)
+        elif mark.event == BEGAN:
+            # A gap may hide a return to the defaults. Any other limits are restated next.
+            for queue, groups in witnesses.items():
+                if groups == {mark.group}:
+                    yield queue, LimitsChange(since, QueueLimits())
+                groups.discard(mark.group)
 
 
 def outages_of(marks: Iterable[LogMark]) -> list[Stretch]:
