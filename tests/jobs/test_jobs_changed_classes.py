@@ -259,6 +259,38 @@ class Box(Generic[Item]):
     item: Item
 
 
+Renumbered = IntEnum("Level", "NONE LOW MEDIUM HIGH")
+
+
+def test_a_remote_member_keeps_its_name_in_a_generic_class():
+    assert as_argument(Box(Level.LOW), REMOTE, Box[Renumbered]).item is Renumbered.LOW
+    boxes = as_argument([Box(Level.LOW), Box(1)], REMOTE, list[Box[Renumbered]])
+    assert [box.item.name for box in boxes] == ["LOW", "NONE"]
+    sent = record(box=Box)(Box(Level.LOW))
+    assert as_argument(sent, REMOTE, record(box=Box[Renumbered])).box.item is Renumbered.LOW
+
+
+@pytest.mark.parametrize("make", [record, model, struct, named])
+def test_a_remote_member_keeps_its_name_in_an_untyped_field(make):
+    old = make(item=Any, more=dict[str, Any])
+    new = make(item=Renumbered, more=typed_dict("More", level=Renumbered, count=int))
+    sent = old(item=Level.LOW, more={"level": Level.HIGH, "count": 3})
+    meant = new(item=Renumbered.LOW, more={"level": Renumbered.HIGH, "count": 3})
+    assert as_argument(sent, REMOTE, new) == meant
+    assert as_argument(sent, REMOTE, old) == sent
+    assert as_argument([sent], REMOTE, list[old]) == [sent]
+
+
+def test_a_remote_set_may_mix_enums_unless_its_members_share_a_number():
+    sent = {Color.BLUE, Old.DELETE}
+    assert as_argument(sent, REMOTE, set[New | Color]) == {Color.BLUE, New.DELETE}
+    assert as_argument(sent, REMOTE, set[Color | Old]) == sent
+    with pytest.raises(InvalidCall, match="no member DELETE"):
+        as_argument(sent, REMOTE, set[Enum("Action", "REMIND") | Color])
+    with pytest.raises(InvalidCall, match="have the same JSON"):
+        as_argument({Color.RED, Old.DELETE}, REMOTE, set[New | Color])
+
+
 def test_a_remote_on_failure_gets_the_member_of_the_same_name_in_a_generic_class(create):
     jobs, other, seen = create(), create(), []
     before = Enum("Action", "REMIND DELETE")

@@ -129,7 +129,7 @@ def _worst(fits: Iterable[int]) -> int:
 def _is_choice(data: Any, node: ShapeNode) -> bool:
     if node.kind == "flag":
         return isinstance(data, int) and not data & ~reduce(or_, node.members.values(), 0)
-    return data in node.choices or data in node.members.values()
+    return data in (node.choices or node.members.values())
 
 
 def is_form_of_leaf(data: Any, name: str) -> bool:

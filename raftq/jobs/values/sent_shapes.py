@@ -7,7 +7,7 @@ To keep messages small, a large shape is pruned of the fields and enum members t
 import json
 import re
 from collections.abc import Iterable, Sequence
-from enum import Enum
+from enum import Enum, Flag
 from functools import lru_cache, reduce
 from operator import or_
 from types import GenericAlias
@@ -17,14 +17,17 @@ import msgspec
 from msgspec.structs import replace
 
 from raftq.jobs.values.hints import TypeHint
-from raftq.jobs.values.kinds import is_record
+from raftq.jobs.values.kinds import cached_by_class, field_names, is_model, is_record
+from raftq.jobs.values.model_classes import serialized_fields
 from raftq.jobs.values.shapes import (
     RECORDS,
     UNTYPED,
     LocalShape,
+    Observed,
     Ref,
     Shape,
     ShapeNode,
+    field_hints,
     local_shape,
 )
 
@@ -59,7 +62,12 @@ def shape_to_send(
 def inferred_shape(data: Any, value: Any, *, is_extended: bool) -> dict[str, Any]:
     """The shape of a value whose sender has no annotation for it."""
     hint = TypeHint(_annotation_of([value]))
-    return remote_shape(data, [hint], is_extended=is_extended)
+    shape = remote_shape(data, [hint], is_extended=is_extended)
+    if _has_fields(type(value)):
+        # A worker with the same class has nothing to translate, whatever its untyped fields hold.
+        declared = local_shape([TypeHint(type(value))], is_extended=is_extended)
+        shape["digest"] = declared.shape.digest
+    return shape
 
 
 def remote_shape(data: Any, hints: Sequence[TypeHint], *, is_extended: bool) -> dict[str, Any]:
@@ -74,13 +82,25 @@ def _annotation_of(values: Iterable[Any]) -> Any:
     for value in values:
         if value is not None:
             by_class.setdefault(type(value), []).append(value)
-    members = [_annotation_of_instances(cls, instances) for cls, instances in by_class.items()]
-    return reduce(or_, members) if members else Any
+    members = {cls: _annotation_of_instances(cls, each) for cls, each in by_class.items()}
+    enums = [cls for cls in by_class if issubclass(cls, Enum)]
+    if len(enums) > 1:
+        members |= {cls: _annotation_of_members(cls, by_class[cls]) for cls in enums}
+    return reduce(or_, members.values()) if members else Any
+
+
+def _annotation_of_members(cls: type[Enum], instances: list[Enum]) -> Any:
+    """Name the members in use, which tells them from the equal numbers of another enum in the same union."""
+    used = frozenset(instances)
+    if issubclass(cls, Flag) or not used <= set(cls):
+        return cls
+    return GenericAlias(cls, Observed(members=used))
 
 
 def _annotation_of_instances(cls: type, instances: list[Any]) -> Any:
-    has_own_shape = is_record(cls) or issubclass(cls, Enum) or hasattr(cls, "_fields")
-    if has_own_shape or not issubclass(cls, _COLLECTIONS):
+    if _has_fields(cls):
+        return _annotation_of_records(cls, instances)
+    if issubclass(cls, Enum) or not issubclass(cls, _COLLECTIONS):
         return cls
     if _has_names(instances) and (by_place := _annotation_by_place(cls, instances)) is not None:
         return by_place
@@ -91,13 +111,50 @@ def _annotation_of_instances(cls: type, instances: list[Any]) -> Any:
     return GenericAlias(set if issubclass(cls, set | frozenset) else list, items)
 
 
-def _has_names(value: Any) -> bool:
-    """Whether the value is or contains a member of an enum or a named tuple."""
+def _has_fields(cls: type) -> bool:
+    is_named_tuple = issubclass(cls, tuple) and hasattr(cls, "_fields")
+    return (is_named_tuple or is_record(cls)) and not issubclass(cls, Enum)
+
+
+def _annotation_of_records(cls: type, instances: list[Any]) -> Any:
+    """Describe untyped fields by their values. Otherwise the worker would read a member there by its number."""
+    fields: list[tuple[str, Any]] = []
+    for name in _untyped_fields(cls):
+        values = [getattr(each, name) for each in instances]
+        if _has_names(values, in_any_field=True):
+            fields.append((name, _annotation_of(values)))
+    return GenericAlias(cls, Observed(fields=tuple(fields))) if fields else cls
+
+
+@cached_by_class
+def _untyped_fields(cls: Any) -> list[str]:
+    """The fields with `Any` or a type variable in their annotations, whose JSON no serializer writes."""
+    names: list[str] = []
+    for name, hint in field_hints(TypeHint(cls)).items():
+        shape = local_shape([hint], is_extended=False).shape
+        # The description of a tree would be as large as the tree.
+        is_recursive = any(node.name == cls.__name__ for node in shape.nodes)
+        is_serialized = is_model(cls) and name in serialized_fields(cls)
+        if UNTYPED in shape.reachable(shape.root) and not is_recursive and not is_serialized:
+            names.append(name)
+    return names
+
+
+def _has_names(value: Any, *, in_any_field: bool = False) -> bool:
+    """Whether the value is or contains a member of an enum or a named tuple.
+
+    Without `in_any_field`, it skips the fields that a record's class describes.
+    """
     if isinstance(value, Enum) or hasattr(type(value), "_fields"):
         return True
-    if isinstance(value, dict) and any(map(_has_names, value.values())):
-        return True
-    return isinstance(value, _COLLECTIONS) and any(map(_has_names, value))
+    if isinstance(value, _COLLECTIONS):
+        parts = [*value, *value.values()] if isinstance(value, dict) else list(value)
+        return any(_has_names(part, in_any_field=in_any_field) for part in parts)
+    cls = type(value)
+    if not is_record(cls):
+        return False
+    names = list(field_names(cls)) if in_any_field else _untyped_fields(cls)
+    return any(_has_names(getattr(value, name), in_any_field=True) for name in names)
 
 
 def _annotation_by_place(cls: type, instances: list[Any]) -> Any:

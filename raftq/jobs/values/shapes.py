@@ -11,6 +11,7 @@ import hashlib
 import json
 from collections import abc
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime
 from enum import Enum, Flag
 from functools import lru_cache
@@ -69,6 +70,7 @@ class ShapeNode(msgspec.Struct, frozen=True, omit_defaults=True):
     members: dict[str, Any] = {}
     """The JSON of an enum's members. An alias follows its member."""
     choices: list[Any] = []
+    """The JSON of a `Literal`'s values, or of the only members of an enum that occur here."""
     defaults: dict[str, Any] = {}
     """The JSON of the fields that the extended format may leave out."""
     allows_extra: bool = False
@@ -113,6 +115,16 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
                     seen.add(inner)
                     found.append(inner)
         return found
+
+
+@dataclass(frozen=True)
+class Observed:
+    """What values show beyond their class. An inferred annotation has it as the argument of that class."""
+
+    fields: tuple[tuple[str, Any], ...] = ()
+    """Names of fields, each with an annotation that replaces the declared one."""
+    members: frozenset[Enum] = frozenset()
+    """The members of an enum that occur."""
 
 
 class LocalShape:
@@ -185,18 +197,21 @@ class LocalShape:
         if cls is Literal:
             return _literal(get_args(hint.annotation))
         if issubclass(cls, Enum):
-            return _enum(cls, cls.__members__.values())
+            node = _enum(cls, cls.__members__.values())
+            used = _enum(cls, _observed(hint).members)
+            return msgspec.structs.replace(node, choices=list(used.members.values()))
         if is_model(cls) and not any(map(is_model, cls.__bases__)):
             return ShapeNode("other", cls.__name__)  # `BaseModel` itself cannot be inspected.
         self._constraints += model_classes.constraints_of(cls)
         if is_model(cls):
-            return self._model(cls)
+            return self._model(cls, field_hints(hint))
         if (
             is_record(cls)
             or is_typed_dict(cls)
             or (issubclass(cls, tuple) and hasattr(cls, "_fields"))
         ):
-            kind, hints = _fields(hint)
+            kind, _ = _fields(hint)
+            hints = field_hints(hint)
             fields = {
                 name: self._add(each, is_in_model=is_in_model) for name, each in hints.items()
             }
@@ -212,12 +227,10 @@ class LocalShape:
             for name, default in defaults.items()
         }
 
-    def _model(self, cls: Any) -> ShapeNode:
+    def _model(self, cls: Any, hints: dict[str, TypeHint]) -> ShapeNode:
         fields = {}
-        for name, field in model_classes.declared_fields(cls).items():
-            if not field.exclude:
-                hint = TypeHint(field.annotation, cls)
-                fields[model_classes.json_key(cls, name)] = self._add(hint, is_in_model=True)
+        for name, hint in hints.items():
+            fields[model_classes.json_key(cls, name)] = self._add(hint, is_in_model=True)
         for name in model_classes.converted_fields(cls):
             self.converted_fields.add((cls.__name__, model_classes.json_key(cls, name)))
         self.has_serializers |= bool(model_classes.serialized_fields(cls))
@@ -317,6 +330,23 @@ def _written(values: dict[Any, Any]) -> dict[Any, Any]:
         with suppress(TypeError, ValueError):
             written[key] = json.loads(json.dumps(write(value, is_extended=True)))
     return written
+
+
+def _observed(hint: TypeHint) -> Observed:
+    arguments = get_args(hint.annotation)
+    return next((each for each in arguments if isinstance(each, Observed)), Observed())
+
+
+def field_hints(hint: TypeHint) -> dict[str, TypeHint]:
+    """The annotations of the fields that a record, a `TypedDict` or a named tuple has in its JSON."""
+    cls = hint.origin
+    if observed := _observed(hint).fields:
+        return field_hints(TypeHint(cls)) | {name: TypeHint(each) for name, each in observed}
+    if is_model(cls):
+        declared = model_classes.declared_fields(cls).items()
+        return {name: TypeHint(each.annotation, cls) for name, each in declared if not each.exclude}
+    _, hints = _fields(hint)
+    return hints
 
 
 def _fields(hint: TypeHint) -> tuple[str, dict[str, TypeHint]]:
