@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from enum import Enum
 from typing import Any, Final
 
 import msgspec
@@ -75,6 +76,23 @@ def _shapes_in_id(call: Call, task: TaskDefinition) -> list[Shape]:
     return [value for value in named if isinstance(value, Shape)]
 
 
+def _defaults_in_id(call: Call, task: TaskDefinition) -> set[str]:
+    """Return the parameters in the task's `dedup_id` that the call leaves to a numbered member as their default."""
+    names = arguments_in(task.options.dedup_id, "dedup_id")
+    args = [None] * len(call.args)
+    kwargs = dict.fromkeys(call.kwargs)
+    try:
+        candidates = candidate_values(task.function, names, args, kwargs, takes_context=False)
+    except (TypeError, ValueError):
+        return set()
+    return {
+        name
+        for values in candidates
+        for name, value in values.items()
+        if isinstance(value, Enum) and isinstance(value.value, int)
+    }
+
+
 def _members_in(shapes: Sequence[Shape]) -> dict[tuple[str, int], str]:
     names: dict[tuple[str, int], str] = {}
     for shape in shapes:
@@ -102,11 +120,14 @@ def _names_by_number(
     return names
 
 
-def may_be_false_duplicate(sent: SentCall) -> bool:
-    """Whether the call's own `dedup_id` has dropped it, and it has a numbered enum."""
+def may_be_false_duplicate(sent: SentCall, tasks: TaskRegistry) -> bool:
+    """Whether the call's own `dedup_id` has dropped it, and it has a numbered enum, if only as a default."""
     outgoing, receipt = sent
     if not receipt.duplicate or outgoing.unique or outgoing.call.dedup_id is None:
         return False
+    task = tasks.get(outgoing.call.task)
+    if task is not None and _defaults_in_id(outgoing.call, task):
+        return True
     return bool(numbered_members(outgoing.call))
 
 
@@ -126,7 +147,8 @@ class OriginalCalls:
         call = sent.outgoing.call
         task = self._tasks.sender_of(sent.outgoing.queue_name, call.task)
         # An enum that is not part of the id must not make a true duplicate run again.
-        if queue in self._forbidden or not _members_in_id(call, task):
+        has_enum = bool(_members_in_id(call, task) or _defaults_in_id(call, task))
+        if queue in self._forbidden or not has_enum:
             return False
         source = queue, sent.receipt.partition
         if source not in self._bodies:
@@ -151,7 +173,7 @@ class OriginalCalls:
         suspects = {
             position: each
             for position, each in enumerate(results)
-            if isinstance(each, SentCall) and may_be_false_duplicate(each)
+            if isinstance(each, SentCall) and may_be_false_duplicate(each, self._tasks)
         }
         in_log_order = sorted(suspects, key=lambda position: suspects[position].receipt.offset)
         found: list[int] = []
@@ -169,7 +191,9 @@ def _is_false_duplicate(
 ) -> bool:
     """Whether the original may get another id from the code that has made the call."""
     # The parameters may have moved or been renamed, so any of the original's enums may be in its id.
-    if not _is_renumbered(numbered_members(original), _members_in_id(call, task)):
+    is_renumbered = _is_renumbered(numbered_members(original), _members_in_id(call, task))
+    # No call describes its defaults. They can make a difference only if just one of the two uses them.
+    if not is_renumbered and _defaults_in_id(original, task) == _defaults_in_id(call, task):
         return False
     if not task.is_remote:
         with suppress(InvalidArgument, InvalidCall):

@@ -174,6 +174,22 @@ def test_a_number_is_also_taken_over_in_a_renamed_enum(create):
     assert list(map(ids.index, ids)) == [0, 0, 2, 2]
 
 
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_a_number_is_also_taken_over_from_or_by_a_default(create, is_batch):
+    def enqueue(default, *args):
+        def act(user, action: type(default) = default): ...
+
+        jobs = create()
+        task = jobs.task(name="act", dedup_id="{user}-{action}")(act)
+        return send(jobs, [(task, *args)], is_batch=is_batch)[0]
+
+    first = enqueue(OldAction.REMIND, 7)
+    assert enqueue(OldAction.REMIND, 7) == enqueue(OldAction.REMIND, 7, OldAction.REMIND) == first
+    assert enqueue(NewAction.REMIND, 7, NewAction.DELETE) != first
+    second = enqueue(OldAction.CREATE, 8, OldAction.REMIND)
+    assert enqueue(NewAction.DELETE, 8) == enqueue(NewAction.DELETE, 8) != second
+
+
 def test_a_number_is_also_taken_over_in_a_moved_parameter(create):
     def before(user, action: OldAction): ...
 
