@@ -15,7 +15,7 @@ from raftq.errors import InvalidCall
 from raftq.jobs.abandoned import QueueOwnership, find_abandoned_queues, jobs_application, package_of
 from raftq.jobs.absorbing import own_queue_advice
 from raftq.jobs.checking.deployment import Deployment, Incompatibility, WorkerPermission
-from raftq.jobs.checking.signatures import changed_arguments, signature_misfit
+from raftq.jobs.checking.signatures import changed_arguments, renamed_parameter, signature_misfit
 from raftq.jobs.checking.undescribed import undescribed_class
 from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.settings import RESULTS_LOG
@@ -93,7 +93,7 @@ class JobsDeployment(Deployment):
             self.tasks.read(call)
         except InvalidCall as error:
             return changed_arguments(str(error))
-        return undescribed_class(task, call)
+        return renamed_parameter(task, call) or undescribed_class(task, call)
 
     def flow_queues(self) -> list[str]:
         return sorted(self._declared_queues)

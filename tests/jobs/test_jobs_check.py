@@ -122,6 +122,13 @@ def test_an_argument_that_would_reach_another_parameter_is_a_problem(create, fun
     assert names(jobs.check()) == problems
 
 
+def test_a_removed_parameter_does_not_pass_for_a_renamed_one(create):
+    declare(create(), function=lambda user, notify, force=False: None).enqueue(7, "yes")
+    jobs = create()
+    declare(jobs, function=lambda user, force=False: None)
+    assert names(jobs.check(), "unchecked") == ["arguments"]
+
+
 def test_the_check_names_just_the_tasks_whose_jobs_a_worker_fails(create):
     draw = random.Random(1)
     jobs = create(unknown_task_timeout=0, queue_options={"delivery_limit": 1, "partitions": 3})

@@ -21,7 +21,7 @@ from raftq.contrib.django.queues import outbox_problem
 from raftq.jobs.abandoned import QueueOwnership, find_abandoned_queues, package_of
 from raftq.jobs.checking.backlog import Backlog
 from raftq.jobs.checking.deployment import Deployment, Incompatibility, WorkerPermission
-from raftq.jobs.checking.signatures import signature_misfit
+from raftq.jobs.checking.signatures import renamed_parameter, signature_misfit
 from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.worker.logs import describe
@@ -57,7 +57,9 @@ class DjangoDeployment(Deployment):
         if call.task not in self._tasks:
             self._tasks[call.task] = self._find(call.task)
         found = self._tasks[call.task]
-        return found if isinstance(found, Incompatibility) else signature_misfit(found, call)
+        if isinstance(found, Incompatibility):
+            return found
+        return signature_misfit(found, call) or renamed_parameter(found, call)
 
     def _find(self, path: str) -> DeclaredTask | Incompatibility:
         try:

@@ -35,7 +35,7 @@ def signature_misfit(task: DeclaredTask, call: Call) -> Incompatibility | None:
 def _moved_parameter(task: DeclaredTask, call: Call) -> Incompatibility | None:
     """Find a positional argument that would reach another parameter, although the task still has its own.
 
-    Such a job does not fail: it runs with wrong values. A parameter that was only renamed does no harm.
+    Such a job does not fail: it runs with wrong values.
     """
     if not isinstance(call.argument_names, list):
         return None
@@ -44,6 +44,21 @@ def _moved_parameter(task: DeclaredTask, call: Call) -> Incompatibility | None:
             reason = f"the argument for {meant!r} would reach the parameter {reached!r}"
             remedy = "Keep the order of the parameters until those jobs have run, and add new ones at the end"
             return Incompatibility("problem", "arguments", reason, remedy)
+    return None
+
+
+def renamed_parameter(task: DeclaredTask, call: Call) -> Incompatibility | None:
+    """Report as "unchecked" a positional argument that would reach a parameter of another name.
+
+    A new name does no harm. But the call cannot tell it from a removed parameter, whose argument goes to the next.
+    """
+    if not isinstance(call.argument_names, list):
+        return None
+    for meant, reached in zip(call.argument_names, task.argument_names(call), strict=False):
+        if meant != reached:
+            reason = f"the argument for {meant!r:.200} would reach the parameter {reached!r}"
+            remedy = "Unless that is its new name, keep the old parameter until those jobs have run"
+            return Incompatibility("unchecked", "arguments", reason, remedy)
     return None
 
 
