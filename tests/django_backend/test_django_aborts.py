@@ -24,6 +24,25 @@ async def sleep_function():
         raise
 
 
+async def double_function(number):
+    return 2 * number
+
+
+def test_an_abortable_task_passes_through_its_call_method(configured, monkeypatch):
+    monkeypatch.setattr(declared, "_validated", dict(declared._validated))
+    double = base.task()(double_function)
+    original = base.Task.call
+
+    def call(task, *args):
+        calls.put((task.module_path, original(task, *args)))
+
+    monkeypatch.setattr(base.Task, "call", call)
+    with configured():
+        double.enqueue(4)
+        with working():
+            assert calls.get(timeout=60) == (double.module_path, 8)
+
+
 @pytest.mark.parametrize("options", [{}, {"results": True}])
 def test_a_running_task_is_cancelled(configured, cluster, client, prefix, monkeypatch, options):
     monkeypatch.setattr(declared, "_validated", dict(declared._validated))

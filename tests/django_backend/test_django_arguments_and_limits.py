@@ -16,6 +16,7 @@ from raftq.contrib.django import declared
 from raftq.contrib.django.api import base
 from raftq.contrib.django.task_options import TaskOptions
 from raftq.contrib.django.time_limits import call_within
+from raftq.worker.control import JobControl
 from raftq.worker.soft_limits import SoftLimit
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
@@ -128,7 +129,7 @@ def test_a_call_that_only_lacks_an_argument_fails_at_once(configured, client, qu
 def test_a_plain_task_is_interrupted_and_keeps_its_own_alarm(caplog):
     alarm = signal.getsignal(signal.SIGALRM)
     with pytest.raises(TimeoutError, match=r"soft_time_limit of 0\.3 s"):
-        call_within(0.3, hangs)
+        call_within(0.3, hangs, JobControl())
     assert called() == "cleaned up"
     assert signal.getsignal(signal.SIGALRM) is alarm
     until(lambda: "in call_the_bank" in caplog.text)

@@ -187,7 +187,7 @@ class TaskHandler(SupervisedHandler):
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
         soft_limit = self.backend.settings.of_call(call).soft_time_limit
         control = self._jobs[message].report.control
-        task = partial(call_within, soft_limit, result.task, *context)
+        task = partial(call_within, soft_limit, result.task, control, *context)
         use_shared_loop()
         attempt.start()
         try:
