@@ -186,3 +186,22 @@ def test_a_flow_that_no_worker_may_send_dies_with_the_missing_grant(site):
     ):
         job.result(60)
     assert site.refusals() == []
+
+
+@pytest.mark.parametrize("permission", ["send", "receive"])
+def test_whoever_has_a_job_needs_only_manage_to_run_it_now(site, permission):
+    def declare(app):
+        options = {"on_failure": app.double, "expires": "20m", "backoff": "1h"}
+        return app.jobs.task(name="invert", **options)(lambda number: 1 / number)
+
+    owner, operator = site.app_of("admin"), site.app_of("operator")
+    site.grant("operator", f"manage {permission}", "default")
+    tasks = {"receive": declare(owner), "send": declare(operator)}
+    owner.jobs.worker(burst=True).run()
+    found = [tasks[permission].enqueue(0), tasks[permission].using(delay="1h").enqueue(1)]
+    owner.jobs.worker(burst=True).run()
+    if permission == "receive":
+        found = [operator.jobs.get(job.id) for job in found]
+    given_up, scheduled = found
+    assert (given_up.run_now(), scheduled.run_now()) == (False, True)
+    assert not site.refusals()
