@@ -12,6 +12,7 @@ from jobs_world import working
 from support.waiting import until
 
 import raftq
+from raftq.backoff import Backoff
 from raftq.calls.flows.journal import FlowJournal
 from raftq.calls.flows.state import Aborted, Blocked, Died, FlowState, Retried, Unrecorded
 from raftq.calls.ids import JobId
@@ -258,7 +259,10 @@ def test_an_abort_ends_a_flow_whose_on_failure_waits_for_space(create, cluster):
         assert flow.job.abort(timeout=30)
 
 
-def test_a_full_queue_does_not_hold_back_the_members_in_another(create, client, prefix):
+def test_a_full_queue_does_not_hold_back_the_members_in_another(
+    create, client, prefix, monkeypatch
+):
+    monkeypatch.setattr("raftq.jobs.flows.runner._RETRY_SECONDS", Backoff(first=0.05, limit=1))
     jobs = create()
     client.create_queue(prefix + "stalled", max_messages=4, dedup_window="1d")
     client.create_queue(prefix + "default", max_messages=2, dedup_window="1d")
