@@ -20,7 +20,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from raftq.batch.headers import encode_headers
 from raftq.calls.format import level_of
 from raftq.calls.reading import call_in
 from raftq.calls.return_capacity import ReturnCapacity
@@ -158,7 +157,7 @@ class DeadLetterReturner:
         body_bytes = len(self._body_of(letter))
         if self.target.config.get("encrypted"):
             body_bytes += OVERHEAD_BYTES
-        return body_bytes + len(letter.key or b"") + len(encode_headers(copy.headers))
+        return body_bytes + len(letter.key or b"") + copy.header_bytes
 
     def _body_of(self, letter: BaseMessage) -> bytes:
         # SQS attributes can ask for encryption in a queue that also has plain bodies, so a marker is needed.

@@ -20,7 +20,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from raftq.batch import HeaderValue
+from raftq.batch import HeaderValue, encode_headers
 from raftq.batch.returned import addressee_of, marker_for
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
@@ -48,6 +48,10 @@ class DeadLetterCopy(NamedTuple):
     """The subscription that must have got the copy before the dead letter is removed."""
     refusal: str = ""
     """Why the copy must not be sent, or "" if it may be."""
+
+    @property
+    def header_bytes(self) -> int:
+        return len(encode_headers(self.headers))
 
 
 def filter_refusal(queue: str, subscription: str) -> str:
