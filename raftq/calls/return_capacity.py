@@ -8,21 +8,34 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from functools import partial
 from itertools import accumulate
+from typing import Self
 
+from raftq.client.api import QueueClient
 from raftq.client.client import AsyncClient
+from raftq.client.message import Message
 from raftq.client.transport.paging import fetch_pages
 from raftq.errors import QueueFull
+from raftq.federation.client import AsyncFederatedClient
 from raftq.wire import operations as ops
 
 
 class ReturnCapacity:
     """Waits for free capacity, in all for as long as a send to a full queue does."""
 
-    def __init__(self, client: AsyncClient, queue: str) -> None:
-        router = client._router  # noqa: SLF001 - the public description leaves the capacity out.
-        self._call = partial(router.call, seconds=client.timeout)
-        self._deadline = router.deadline(client.timeout)
+    def __init__(self, clusters: Sequence[AsyncClient], queue: str, seconds: float) -> None:
+        # The public description leaves the capacity out.
+        routers = [each._router for each in clusters]  # noqa: SLF001
+        self._calls = [partial(router.call, seconds=seconds) for router in routers]
+        self._deadline = routers[0].deadline(seconds)
         self._queue = queue
+
+    @classmethod
+    async def open(cls, client: QueueClient[Message], queue: str) -> Self:
+        """Prepare to ask every cluster that has a part of the queue. Raises: RaftqError."""
+        if isinstance(client, AsyncFederatedClient):
+            return cls(await client._parts(queue), queue, client.timeout)  # noqa: SLF001
+        assert isinstance(client, AsyncClient)
+        return cls([client], queue, client.timeout)
 
     async def wait_for_some(self, sizes: Sequence[int]) -> int:
         """Return how many of the first messages fit, once one does. Raises: QueueFull, RaftqError."""
@@ -39,7 +52,9 @@ class ReturnCapacity:
         """Go by the fullest partition, because all the messages may be sent to it."""
         totals = list(accumulate(sizes))
         count = len(sizes)
-        for page in await fetch_pages(self._call, ops.DESCRIBE_QUEUE(name=self._queue)):
+        request = ops.DESCRIBE_QUEUE(name=self._queue)
+        pages = [page for call in self._calls for page in await fetch_pages(call, request)]
+        for page in pages:
             for row in page["partitions"]:
                 if "free_messages" in row:
                     count = min(count, row["free_messages"])

@@ -123,7 +123,7 @@ class DeadLetterReturner:
                 copy.headers[SHOWN_DEDUP_ID] = shown_id
         stored: dict[BaseMessage, Receipt] = {}
         part: list[BaseMessage] = []
-        capacity = self._capacity()
+        capacity = await self._capacity()
         try:
             while part := list(copies)[len(stored) :]:
                 if capacity is not None:
@@ -145,11 +145,10 @@ class DeadLetterReturner:
             return stored, error
         return stored, None
 
-    def _capacity(self) -> ReturnCapacity | None:
-        """Return what enforces rule 5, if it applies. A federation does not report its capacity."""
-        drops_oldest = self.target.config.get("overflow") == "drop_oldest"
-        if drops_oldest and isinstance(self.client, AsyncClient):
-            return ReturnCapacity(self.client, self.target.name)
+    async def _capacity(self) -> ReturnCapacity | None:
+        """Return what enforces rule 5, if it applies."""
+        if self.target.config.get("overflow") == "drop_oldest":
+            return await ReturnCapacity.open(self.client, self.target.name)
         return None
 
     def _size_of(self, letter: BaseMessage, copy: DeadLetterCopy) -> int:
