@@ -390,6 +390,16 @@ def test_the_page_says_that_no_worker_holds_an_aborted_job(shop):
     assert "No worker holds it" in shop.page(job)
 
 
+def test_the_page_admits_that_an_aborted_job_is_dead(shop):
+    job = shop.jobs().task(name="export")(lambda: None).enqueue()
+    [message] = shop.admin.receive(shop.queue, wait=20)
+    visitor = shop.site.visitor
+    assert not job.abort(timeout=0)
+    message.nack(reject=True)
+    page = visitor.read(visitor.do("/ui/jobs/job/abort", id=job.id))
+    assert "it is dead instead of cancelled. A retry may run it again" in page
+
+
 def test_a_waiting_job_is_aborted_and_a_finished_one_has_succeeded(shop):
     jobs, visitor = shop.jobs(), shop.site.visitor
     task = jobs.task(name="export")(lambda: None)
