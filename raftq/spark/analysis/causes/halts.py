@@ -75,7 +75,10 @@ def absence(evidence: EpisodeEvidence) -> Cause | None:
     if not evidence.circumstances.has_attempts and not evidence.count(
         evidence.timeline, "in_flight"
     ):
-        text = "Nothing was delivered in the whole span. Start a consumer, or unsubscribe."
+        text = (
+            "Nothing was delivered in the whole span. Start a consumer, or unsubscribe. "
+            "If this is a dead-letter queue, return or purge its messages instead."
+        )
         return Cause(CONSUMERS_GONE, "no consumer took any message", text, is_absence=True)
     runs = evidence.runs(
         lambda step: _is_unserved(evidence.timeline[step]) and not evidence.is_gated(step)
