@@ -26,6 +26,15 @@ class PolledParts(FederatedConsumer[Any]):
         super().__init__(registry, queue, options | {"reconnect": True})
         self.info: QueueInfo
 
+    @property
+    def queue(self) -> str:
+        return self._queue
+
+    @property
+    def consumers(self) -> list[Consumer[Any]]:
+        """The consumers of the present parts."""
+        return list(self._parts.values())
+
     def join(
         self,
         scheduler: MessageScheduler,
@@ -120,6 +129,11 @@ class PolledParts(FederatedConsumer[Any]):
 
 class WorkerClient(BaseFederatedClient[Any]):
     """The federated client of a worker."""
+
+    async def members_with(self, queue: str) -> list[MemberClient]:
+        """Return the clusters that have a part of the queue. Raises: RaftqError."""
+        layout = (await self._registry.lookup(queue)).layout
+        return list(map(self._registry.member, sorted(layout.parts)))
 
     def polled_consumer(self, queue: str, **options: Any) -> PolledParts:
         consumer = PolledParts(self._registry, queue, options)

@@ -364,9 +364,9 @@ class JobDispatcher:
         handler = self._policy.supervised
         if handler is None or handler.monitor is None:
             return
-        consumers = [each for each in self._consumers if isinstance(each, Consumer)]
         interrupt = self._isolation.abort if self._isolation else lambda _: None
-        monitoring = self._monitoring = AbortsAndProgress(handler.monitor, consumers, interrupt)
+        monitoring = AbortsAndProgress(handler.monitor, self._consumers, interrupt)
+        self._monitoring = monitoring
         self._run_in_background(monitoring.follow_aborts, monitoring.cancel_prefetched)
         await monitoring.wait_until_ready()
 

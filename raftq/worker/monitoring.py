@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.message import BaseMessage
+from raftq.federation.polled import PolledParts
 from raftq.worker.control import JobControl
 from raftq.worker.logs import log
 from raftq.worker.progress import ProgressStore, ProgressWriter
@@ -83,11 +84,11 @@ class AbortsAndProgress:
     def __init__(
         self,
         monitor: JobMonitor,
-        consumers: Iterable[Consumer[Any]],
+        consumers: Iterable[Consumer[Any] | PolledParts],
         interrupt: Callable[[BaseMessage], None],
     ) -> None:
         self._monitor = monitor
-        self._consumers = {consumer.feed.queue: consumer for consumer in consumers}
+        self._consumers = {_queue_of(consumer): consumer for consumer in consumers}
         self._interrupt = interrupt
         self._loop = asyncio.get_running_loop()
         self._attempts: dict[BaseMessage, _MonitoredAttempt] = {}
@@ -110,8 +111,10 @@ class AbortsAndProgress:
                 attempt.control.abort()
                 self._interrupt(message)
         for consumer in self._consumers.values():
-            for message in consumer.feed.buffer.remove(self._monitor.is_aborted):
-                self._prefetched.put_nowait(message)
+            parts = consumer.consumers if isinstance(consumer, PolledParts) else [consumer]
+            for part in parts:
+                for message in part.feed.buffer.remove(self._monitor.is_aborted):
+                    self._prefetched.put_nowait(message)
 
     def begin(self, message: BaseMessage, control: JobControl) -> None:
         writer = ProgressWriter(control, partial(self._open_store, message), self._loop)
@@ -121,7 +124,9 @@ class AbortsAndProgress:
             control.abort()
 
     def _open_store(self, message: BaseMessage) -> ProgressStore:
-        is_held = partial(self._consumers[message.queue].confirm_held, message)
+        consumer = self._consumers[message.queue]
+        assert isinstance(consumer, Consumer), "the jobs of a federation have no progress"
+        is_held = partial(consumer.confirm_held, message)
         return self._monitor.progress_store(message, is_held)
 
     async def check_suspect(self, message: BaseMessage) -> bool:
@@ -160,3 +165,7 @@ class AbortsAndProgress:
         """Store the progress of abandoned jobs, before other workers can get them."""
         closing = [self._close_writer(each, seconds, has_ended=False) for each in self._attempts]
         await asyncio.gather(*closing)
+
+
+def _queue_of(consumer: Consumer[Any] | PolledParts) -> str:
+    return consumer.queue if isinstance(consumer, PolledParts) else consumer.feed.queue

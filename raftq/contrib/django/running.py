@@ -33,6 +33,7 @@ from raftq.contrib.django.logs import prepare_logging
 from raftq.contrib.django.shared_loop import is_abandoned, share_running_loop, use_shared_loop
 from raftq.contrib.django.time_limits import call_within
 from raftq.env.threads import run_on_thread
+from raftq.federation.polled import WorkerClient
 from raftq.jobs.core.arguments import misfit_before_call, misfit_behind
 from raftq.jobs.core.attempts import (
     call_or_reject,
@@ -40,6 +41,7 @@ from raftq.jobs.core.attempts import (
     refuse_generator,
     wait_for_newer_worker,
 )
+from raftq.jobs.core.federated_monitor import FederatedMonitor
 from raftq.jobs.core.monitor import ApplicationMonitor
 from raftq.jobs.core.note_writers import NoteWriters
 from raftq.jobs.core.queues import TaskQueues
@@ -114,6 +116,8 @@ class TaskHandler(SupervisedHandler):
             self._notes = NoteWriters(client, settings, self.work.queue_names, self.work.schedules)
             await self._notes.show_prefix()
             self.monitor = ApplicationMonitor(client, settings, self.work.queue_names)
+        elif self.work is not None and isinstance(client, WorkerClient):
+            self.monitor = FederatedMonitor(client, settings, self.work.queue_names)
 
     async def close(self, seconds: float) -> None:
         if self._notes is not None:

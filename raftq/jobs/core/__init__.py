@@ -11,6 +11,7 @@ queues         sends calls, and creates queues on first use
 result_log     the log that stores results
 note_writers   records a worker's schedules and the source lines of failures, for the CLI and the UI
 monitor        connects a worker to the logs of aborts and of progress
+federated_monitor  does so in each cluster of a federation
 abort_watch    follows the log of aborts, and cancels aborted jobs
 progress_store reads and writes an attempt's progress
 log_tail       reads either log in order, and renews its records

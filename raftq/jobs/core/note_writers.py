@@ -355,6 +355,11 @@ def _note_of(scheduled: TaskSchedule) -> ScheduleNote:
     )
 
 
+async def show_prefix(client: BaseClient[Any], settings: Settings, queues: Sequence[str]) -> None:
+    """Let tools find the prefix of these queues, for a worker that writes no notes."""
+    await _NoteLog(client, settings, FAILURES_LOG, queues).show_prefix()
+
+
 class NoteWriters:
     """Writes one worker's notes from its creation until `close`, on the client's thread."""
 
