@@ -185,17 +185,6 @@ def test_a_member_that_expires_makes_the_flow_dead(jobs):
         assert "): expired" in failure_of(album.start(1)).error
 
 
-def test_results_outlast_the_log_of_results(create):
-    jobs = create(results_ttl=1)
-    album = Album(jobs)
-    with jobs.flow() as flow:
-        flow.add(album.resize, 1)
-        flow.add(album.resize.using(delay=1.5), 2)
-        flow.then(album.publish)
-    with working(jobs):
-        assert flow.job.result(60) == [10, 20]
-
-
 def test_an_abort_stops_running_and_waiting_members(jobs, client, prefix):
     album = Album(jobs)
     started = threading.Event()
@@ -286,6 +275,8 @@ def test_a_full_worker_lets_flows_wait_in_their_queue(jobs, monkeypatch):
 
 
 def test_only_the_journals_of_ended_flows_are_removed(create, client, prefix):
+    # Results last longer than journals here, so that none expires before a slow worker has read it.
+    client.create_queue(prefix + "raftq-results", index_keys=True, retain_seconds=3_600)
     jobs = create(results_ttl=0.4)
     album = Album(jobs)
     album.broken = {1}

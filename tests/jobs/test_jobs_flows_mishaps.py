@@ -122,6 +122,21 @@ def test_a_stopping_worker_saves_the_successes_of_an_unfinished_step(jobs, clust
     assert with_journal(cluster, flow.job).succeeded == {0, 2}
 
 
+def test_results_outlast_the_log_of_results(create, cluster, client, prefix, monkeypatch):
+    monkeypatch.setattr("raftq.jobs.flows.runner._LOOKS_PER_RETENTION", 36_000)
+    jobs = create(results_ttl="1h", queues={"later": {}})
+    album = Album(jobs)
+    with jobs.flow() as flow:
+        flow.add(album.resize, 1)
+        flow.add(album.resize.using(queue="later"), 2)
+        flow.then(album.publish)
+    with working(jobs, "default"):
+        until(lambda: with_journal(cluster, flow.job).succeeded)
+    client.delete_queue(prefix + "raftq-results", force=True)
+    with working(jobs, "default", "later"):
+        assert flow.job.result(60) == [10, 20]
+
+
 def test_a_worker_finishes_an_abort_whose_caller_has_died(create, cluster, client, prefix):
     jobs = create(results_ttl=0.4)
     album = Album(jobs)
