@@ -4,9 +4,10 @@ from itertools import pairwise
 from random import Random
 
 import pytest
-from queue_keyed import keyed_log, observed
+from queue_filtered import standings
+from queue_keyed import KeyedRun, keyed_log, observed
 from queue_large import HOUR, Unchecked, deep_size, most_calls_in_a_step, sweep
-from queue_world import QUEUE, Client, all_bytes, copy_of, offsets, replay
+from queue_world import DEFAULT, QUEUE, Client, all_bytes, copy_of, offsets, replay
 
 from raftq.queue.administration import tick
 from raftq.queue.commands.activate import encode_activate_level
@@ -64,6 +65,18 @@ def test_storing_messages_changes_no_decision_digest_or_released_snapshot(seed, 
     for loose in (0, 3):
         keep_loose(monkeypatch, loose)
         assert list(outcomes(restarts=True)) == expected
+
+
+@pytest.mark.parametrize("level", [3, 8])
+@pytest.mark.parametrize("seed", range(5))
+def test_the_status_names_the_oldest_ready_message(seed, level, monkeypatch):
+    keep_loose(monkeypatch, 4)
+    run = KeyedRun(seed, level, Unchecked)
+    for _ in range(200):
+        run.step()
+        states = standings(run.world, DEFAULT)
+        ready = [offset for offset, (state, _) in states.items() if state == "ready"]
+        assert run.world.partition().statuses[0].first_ready == min(ready, default=None)
 
 
 def test_an_offset_set_agrees_with_a_set(monkeypatch):

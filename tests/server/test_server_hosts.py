@@ -214,6 +214,21 @@ def test_a_host_may_fail_while_a_vote_moves_within_it(number):
         world.check_survives(host)
 
 
+@pytest.mark.parametrize("level", [7, 8])
+@pytest.mark.parametrize("number", [0, 1])
+def test_a_joint_change_demotes_a_voter_only_from_level_8_on(number, level):
+    """Release 0.7.0 knows no membership in which a learner is also an outgoing voter."""
+    with SharedHosts(*EVEN, groups=1, max_feature_level=level) as world:
+        world.run(2)
+        source, *_, witness = world.voters()[number]
+        raft = world.nodes[witness].host.groups[number].raft
+        before = raft.membership.voters
+        world.client_process.spawn(world.admin.drain(source))
+        world.until(lambda: raft.membership.voters != before)
+        demoted = set(raft.membership.learners) & set(raft.membership.outgoing)
+        assert bool(demoted) == (level == 8)
+
+
 def test_a_move_can_be_cancelled_after_the_vote_has_moved(monkeypatch):
     report = Reconciler._report
 

@@ -3,6 +3,7 @@
 import asyncio
 import random
 import shutil
+from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
@@ -21,7 +22,7 @@ from support.archive_world import archiver, intervals
 from support.server_moves import groups_of, move
 from support.server_world import World
 
-from raftq.archive.repository import find_archive
+from raftq.archive.repository import ArchiveRepository, find_archive
 from raftq.archive.writer import IntervalSizes
 from raftq.calls.format import Call, encode
 from raftq.sim.backups.store import MemoryStore
@@ -188,6 +189,36 @@ def test_old_messages_count_and_only_idle_ones_lack_their_past(pasts):
     assert queues["reminders"]["messages"] == queues["log"]["waiting"] == ROUNDS
     assert queues["reminders"]["tasks"] == queues["log"]["tasks"] == []
     assert queues["log"]["oldest_waiting_seconds"] < 5
+
+
+@pytest.mark.parametrize("is_bounded", [False, True])
+def test_scattered_delays_have_each_interval_read_only_once(tmp_path, monkeypatch, is_bounded):
+    draw = random.Random(1)
+    reads = Counter()
+    entries = ArchiveRepository.entries
+
+    def counted_entries(repository, interval):
+        if interval.group == 1:
+            reads[interval.number] += 1
+        return entries(repository, interval)
+
+    async def scenario(client, _world):
+        await client.create_queue("jobs", partitions=1)
+        await client.create_queue("padding", partitions=1)
+        for _ in range(8):
+            await client.send_many("jobs", [MAIL] * 8, delay=list(range(10, 26, 2)))
+            await client.send("padding", draw.randbytes(20_000))
+        await asyncio.sleep(11)
+        for _ in range(8):
+            await client.ack(await client.receive("jobs", max_messages=8))
+            await client.send("padding", draw.randbytes(20_000))
+            await asyncio.sleep(2)
+
+    root, _, end = record(tmp_path, scenario, interval_entries=2)
+    monkeypatch.setattr(ArchiveRepository, "entries", counted_entries)
+    analyze(root, since=end - 9 if is_bounded else None, queues="jobs")
+    assert len(reads) > 8
+    assert set(reads.values()) == {1}
 
 
 async def slow_lives(client, seed):
