@@ -11,8 +11,10 @@ from support.server_world import NAMES, World, read_bodies
 from raftq import AsyncClient
 from raftq.errors import InvalidArgument
 from raftq.host import identity as identities
+from raftq.metadata import MoveGroup, ReplicasPromoted
 from raftq.raft.entry import MEMBERSHIP, commands
 from raftq.server.controller import moves
+from raftq.server.controller.reconcile import Reconciler
 from raftq.server.replicas import manifest, recover
 from raftq.server.replicas.inspection import inspect_all
 from raftq.sim.environment.disk import SimulatedCrash
@@ -396,4 +398,28 @@ def test_a_replica_that_was_leaving_but_still_a_member_is_recovered(monkeypatch,
         world.run(3)
         assert [world.leader(group) for group in held] == [survivor] * len(held)
         world.client = AsyncClient(f"{survivor}:70", outside=world.client_environment)
+        world.check_messages()
+
+
+def test_a_replica_that_a_cancelled_move_has_demoted_is_recovered(monkeypatch):
+    report = Reconciler._report
+
+    def without_promotions(reconciler, key, command):
+        if not isinstance(command, ReplicasPromoted):
+            report(reconciler, key, command)
+
+    monkeypatch.setattr(Reconciler, "_report", without_promotions)
+    with Growing(groups=1) as world:
+        world.fill().boot("n4")
+        for nodes in (("n1", "n2", "n4"), ("n1", "n2", "n3")):
+            world.nodes["n1"].reconciler._report(nodes, MoveGroup(group=1, nodes=nodes))
+            world.run(2)
+            assert world.voters()[1] == nodes
+        for name in list(world.nodes):
+            world.kill(name)
+        offline = Offline(world, "n4")
+        assert recover.whole_node(offline.holdings()) == [0, 1]
+        offline.decide([0, 1])
+        world.start("n4")
+        world.client = AsyncClient("n4:70", outside=world.client_environment)
         world.check_messages()

@@ -50,6 +50,8 @@ class ReplicaReport(NamedTuple):
     """A queue group's replica that was still arriving on this node, or had left it."""
     losses: LostMessages = LostMessages()
     """The needed messages that it lacks. A recovery from this replica has to give them up."""
+    was_voter: bool = False
+    """Whether it is a voter in its newest snapshot, or in any entry that its log still has."""
 
     @property
     def unmarked(self) -> int:
@@ -62,9 +64,11 @@ class ReplicaReport(NamedTuple):
 
     @property
     def is_demoted(self) -> bool:
-        """Whether it is a learner although a newer replica votes, as after a move has passed its vote on."""
-        membership = self.membership
-        return self.replica in membership.learners and self.replica < max(membership.voters)
+        """Whether it is a learner because a move, or its cancellation, has passed its vote on."""
+        if self.replica not in self.membership.learners:
+            return False
+        # Once the change is compacted away, the only sign is that a newer replica votes.
+        return self.was_voter or self.replica < max(self.membership.voters)
 
 
 def groups_here(disk: Disk) -> list[GroupId]:
@@ -121,7 +125,8 @@ def inspect_replica(
     open_file = _opener(disk, directory)
     names = disk.names(directory)
     stored = read_replica(names, open_file)
-    last_term, membership, gaps = _read_entries(stored, open_file)
+    last_term, history, gaps = _read_entries(stored, open_file)
+    membership = history[-1]
     if membership == NO_MEMBERS:
         membership = first_membership(disk, directory)
     has_lost_state = stored.condition is Condition.AMNESIAC or "amnesiac" in names
@@ -139,6 +144,7 @@ def inspect_replica(
         membership=membership,
         problems=(*stored.problems, *gaps),
         obstacle="",
+        was_voter=any(each.is_voter(replica) for each in history),
     )
     if obstacle := _obstacle(report, stored, gaps, is_finished=is_finished):
         return report._replace(obstacle=obstacle)
@@ -165,10 +171,11 @@ def _losses(
 
 def _read_entries(
     stored: Replica, open_file: Callable[[str], OfflineFile]
-) -> tuple[Term, Membership, list[str]]:
-    """The last entry's term, the latest membership, and a description of each gap."""
+) -> tuple[Term, list[Membership], list[str]]:
+    """The last entry's term, the memberships with the latest one last, and a description of each gap."""
     base = newest_snapshot(stored)
-    term, membership = (base.term, base.membership) if base else (Term(0), NO_MEMBERS)
+    term = base.term if base else Term(0)
+    history = [base.membership if base else NO_MEMBERS]
     gaps: list[str] = []
     expected = int(stored.first_index)
     for live in stored.ranges:  # The parts of files that make up the log.
@@ -179,11 +186,11 @@ def _read_entries(
                 if not verified:
                     gaps.append(f"entry {entry.index} does not verify")
                 if entry.kind == MEMBERSHIP:
-                    membership = memberships.decode(commands(entry)[0].header)
+                    history.append(memberships.decode(commands(entry)[0].header))
                 term, expected = entry.term, entry.index + 1
     if expected <= stored.last_index:
         gaps.append(f"entries {expected} to {stored.last_index} are lost here")
-    return term, membership, gaps
+    return term, history, gaps
 
 
 def newest_snapshot(stored: Replica) -> SnapshotMeta | None:
