@@ -40,7 +40,14 @@ from raftq.backup.store import Store, delete_or_replace
 from raftq.env import Clock
 from raftq.env.offload import offload
 from raftq.env.process import is_alive
-from raftq.errors import Busy, Corrupted, InvalidArgument, RaftqError
+from raftq.errors import (
+    AuthenticationFailed,
+    Busy,
+    Corrupted,
+    CredentialsExpired,
+    InvalidArgument,
+    RaftqError,
+)
 from raftq.limits import SECOND
 from raftq.past.cluster import Cluster, Identity
 from raftq.past.lease import LogLease
@@ -127,7 +134,7 @@ class Archiver:
         repository = ArchiveRepository(self._store)
         async with self._connect() as cluster, AsyncExitStack() as stack:
             with refusals_are_final():
-                identity = await cluster.identity()
+                identity = await self._identify(cluster)
             self._retries.has_reached_cluster = True
             if self._last_lease is not None:
                 # This comes before any use of the store, which may be down for longer than a log lease lasts.
@@ -148,6 +155,15 @@ class Archiver:
                 warn=self._warn,
             )
             await self._run_rounds(rounds, journal)
+
+    async def _identify(self, cluster: Cluster) -> Identity:
+        try:
+            return await cluster.identity()
+        except AuthenticationFailed as error:
+            # Each attempt has a new connection, which cannot know that the token file has worked before.
+            if self._retries.has_reached_cluster and cluster.rereads_credentials():
+                raise CredentialsExpired(f"{error}; waiting for new credentials") from None
+            raise
 
     async def _take_log_lease(
         self, cluster: Cluster, contents: ArchiveContents, stack: AsyncExitStack

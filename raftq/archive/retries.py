@@ -5,6 +5,7 @@ only where the operator must act:
 
 1. A library or a newer release is needed.
 2. The cluster, or the archiver itself, refuses: the login, the passphrase or the archive's owner is wrong.
+   A token file that has worked is the exception, because a new token needs no restart.
 3. The run has not opened the archive yet. Most failures then come from a wrong URL, path or key, which the
    user should see at once. Only timeouts and failed connections are retried, once the cluster has responded.
 4. The store has refused every attempt for five minutes. A refusal can be temporary, while a policy is
@@ -20,6 +21,7 @@ from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
     ConnectionFailed,
+    CredentialsExpired,
     InvalidArgument,
     NotInstalled,
     RaftqError,
@@ -46,6 +48,8 @@ def refusals_are_final() -> Iterator[None]:
     """Wrap the decisions of the cluster or the archiver, whose errors have the same types as the store's."""
     try:
         yield
+    except CredentialsExpired:
+        raise
     except REFUSED as error:
         raise FinalRefusal(error) from error
 
@@ -67,7 +71,7 @@ class ArchiverRetries:
             return False
         if not self.has_opened_archive:
             return self.has_reached_cluster and isinstance(error, ConnectionFailed | Timeout)
-        if not isinstance(error, REFUSED):
+        if isinstance(error, CredentialsExpired) or not isinstance(error, REFUSED):
             self.refused_since = None
             return True
         if self.refused_since is None:

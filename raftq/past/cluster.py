@@ -67,6 +67,7 @@ class Cluster:
         if outside is None:
             outside = real_outside()
         servers = parse_url(url)
+        self._servers = servers
         network = network_for(outside.network, servers, tls_ca)
         self._router = Router(outside, servers, _CLIENT_NAME, network=network)
 
@@ -80,6 +81,10 @@ class Cluster:
         trace: TracebackType | None,
     ) -> None:
         await self._router.close()
+
+    def rereads_credentials(self) -> bool:
+        """Internal: whether each login reads a token file, so that a refused one may succeed later."""
+        return self._servers.with_login().provider is not None
 
     async def queue(self, name: str, moment: Micros | None) -> QueueInfo:
         """Internal: the queue that has this name now. A running cluster knows no earlier ones."""

@@ -332,3 +332,30 @@ def test_credentials_need_a_passphrase_in_a_shared_store(monkeypatch):
         for each in (private, shared, without):
             assert (verifier().encode() in b"".join(each.files.values())) == (each is private)
             assert life(world, each, 0) == ["published"]
+
+
+def test_following_waits_for_a_token_file_to_be_renewed(store, monkeypatch, tmp_path):
+    def write_token(**options):
+        path.write_text(world.call(lambda client: client.create_token(**options)).secret)
+
+    path = tmp_path / "token"
+    monkeypatch.setenv("RAFTQ_TOKEN_FILE", str(path))
+    monkeypatch.setattr("raftq.archive.retries._RETRY_REFUSALS_MICROS", 0)
+    with SecuredWorld("n1", groups=1) as world:
+        write_token(expires_in=8)
+        with following(world, store) as job:
+            world.until(lambda: len(job.warnings) >= 3, 120)
+            assert "waiting for new credentials" in job.warnings[-1]
+            # A token that never worked is a mistake, which a new run shows at once.
+            with pytest.raises(AuthenticationFailed):
+                archive(world, MemoryStore(), follow=True)
+            write_token()
+            catch_up(world, job)
+
+
+def test_following_ends_when_a_token_expires_that_cannot_be_renewed(store):
+    with SecuredWorld("n1", groups=1) as world:
+        token = world.call(lambda client: client.create_token(expires_in=8))
+        with pytest.raises(AuthenticationFailed):
+            archive(world, store, login=f"{token.secret}@", follow=True)
+        assert contents(store).logs
