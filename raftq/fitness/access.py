@@ -6,7 +6,7 @@ Each public function is a rule in `assess.RULES`, and yields a `Risk` for each p
 import shlex
 from collections.abc import Iterator
 
-from raftq.fitness.facts import Facts, known
+from raftq.fitness.facts import Facts, Missing, known
 from raftq.fitness.remedies import RESTART, Remedies, variable
 from raftq.fitness.report import SHOWN_MAX, Risk, time_text
 from raftq.fitness.thresholds import CERTIFICATE_WARNING_SECONDS, REFUSED_LOGINS
@@ -98,10 +98,13 @@ def _renew(text: str) -> Risk:
 def token_expiring(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
     cluster = known(facts.cluster)
     now = cluster["now"]
+    refused = {name for _, name in _refused_logins(facts)}
     for token in sorted(cluster["tokens"], key=lambda each: each["expires_at"]):
         if token["expires_at"] - now >= TOKEN_WARNING_SECONDS * SECOND:
             break
-        text = f"Token {token['id']} of user {token['user']} {_expiry(token['expires_at'], now)}."
+        if token["expires_at"] <= now and TOKEN_LOGIN + token["id"] in refused:
+            continue  # `login_refused` reports it, with its program's host.
+        text = _token_expiry(token, now)
         create = remedies.raftq("user token create --expires-in 90d", token["user"])
         if token["expires_at"] <= now:
             advice = "If it is out of use, revoke it. Otherwise give its program a new one:"
@@ -112,11 +115,31 @@ def token_expiring(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
             yield Risk(f"{text} {advice}", f"{create} && {revoke}")
 
 
+def _token_expiry(token: ops.TokenRow, now: int) -> str:
+    return f"Token {token['id']} of user {token['user']} {_expiry(token['expires_at'], now)}."
+
+
 def _expiry(expires_at: int, now: int) -> str:
     return f"{'expires' if expires_at > now else 'expired'} on {time_text(expires_at)}"
 
 
 def login_refused(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
+    for host, name in _refused_logins(facts):
+        text = (
+            f"A program on {host}, such as a gateway, has repeatedly failed to log in {_login(name)} in "
+            f"the last {ops.RECENT_LOGIN_MICROS // SECOND} s."
+        )
+        if not isinstance(facts.cluster, Missing):
+            for token in facts.cluster["tokens"]:
+                if TOKEN_LOGIN + token["id"] == name:
+                    text += f" {_token_expiry(token, facts.cluster['now'])}"
+        advice = "If it is yours, set ACCOUNT to its user, and give it this token:"
+        yield Risk(f"{text} {advice}", remedies.raftq(f"user token create {variable('ACCOUNT')}"))
+    facts.require_nodes()
+
+
+def _refused_logins(facts: Facts) -> Iterator[tuple[str, str]]:
+    """Yield the host and the login name of each program that keeps being refused."""
     attempts: dict[tuple[str, str], list[ops.RecentLogin]] = {}
     for node in facts.nodes.values():
         for login in node["logins"]:
@@ -125,13 +148,7 @@ def login_refused(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
         latest = min(logins, key=lambda login: login["age_us"])
         # One attempt may try every node, so their counts are not added up.
         if latest["refusals"] and max(login["refusals"] for login in logins) >= REFUSED_LOGINS:
-            text = (
-                f"A program on {host}, such as a gateway, has repeatedly failed to log in {_login(name)} in "
-                f"the last {ops.RECENT_LOGIN_MICROS // SECOND} s. If it is yours, set ACCOUNT to its user, "
-                "and give it this token:"
-            )
-            yield Risk(text, remedies.raftq(f"user token create {variable('ACCOUNT')}"))
-    facts.require_nodes()
+            yield host, name
 
 
 def _login(name: str) -> str:

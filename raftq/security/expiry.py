@@ -46,3 +46,10 @@ def deletable_until(tokens: Iterable[TokenRow], now_us: int) -> int:
     """
     before_expiries = [token.expires_at - 1 for token in expiring_tokens(tokens, now_us)]
     return min([now_us, *before_expiries])
+
+
+def superseded_tokens(tokens: Iterable[TokenRow], new: TokenRow, now_us: int) -> list[TokenRow]:
+    """Return the expired tokens of `new`'s user that no warning needs once `new` exists."""
+    own = [token for token in tokens if token.user == new.user]
+    warned_of = {token.id for token in expiring_tokens([*own, new], now_us)}
+    return [token for token in own if token.is_expired(now_us) and token.id not in warned_of]

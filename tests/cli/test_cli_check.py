@@ -365,8 +365,10 @@ def test_an_expired_token_outlasts_the_new_ones_of_others_but_blocks_none(start,
     assert locked_out() == ["shop"]
     monkeypatch.setattr("raftq.metadata.users.MAX_CREDENTIALS_PER_USER", 1)
     create("b", "admin")
+    assert locked_out() == ["admin", "shop"]
+    create("c", "admin")
     assert "admin" in locked_out()
-    site.apply([["user", "token", "revoke", "rqt_" + "b" * 16]])
+    site.apply([["user", "token", "revoke", "rqt_" + "c" * 16]])
     assert "admin" not in locked_out()
 
 
@@ -400,6 +402,18 @@ def test_a_program_whose_token_is_refused_gets_another(start):
     assert site.do(lambda client: client.whoami(), token=token).name == "admin"
     site.run(30)
     assert site.found() == []
+
+
+def test_an_expired_token_that_a_program_still_uses_is_one_risk(start):
+    site = start("a", admin_verifier=verifier())
+    token = site.do(lambda client: client.create_token(expires_in=1))
+    site.run(2)
+    for _ in range(3):
+        with pytest.raises(AuthenticationFailed):
+            site.do(lambda client: client.whoami(), token=token.secret)
+    [risk] = [each for each in site.check()["risks"] if token.id in each["text"]]
+    assert risk["name"] == "login_refused"
+    assert "of user admin expired" in risk["text"]
 
 
 def test_recent_logins_are_bounded_and_a_success_ends_the_refusals():

@@ -15,7 +15,7 @@ from raftq.errors import InvalidArgument, UnsupportedVersion
 from raftq.metadata import commands
 from raftq.metadata.users import no_such_user
 from raftq.security import scram
-from raftq.security.expiry import deletable_until
+from raftq.security.expiry import deletable_until, superseded_tokens
 from raftq.security.permissions import (
     User,
     check_revocable,
@@ -23,6 +23,7 @@ from raftq.security.permissions import (
     make_grants,
     names_subscription,
 )
+from raftq.security.records import TokenRow
 from raftq.server.access.confirmation import AccessConfirmation, unconfirmed
 from raftq.server.access.guard import denied
 from raftq.server.access.master_keys import MasterKeys
@@ -157,7 +158,13 @@ class UserOperations:
         if not scram.TOKEN_ID.fullmatch(fields["id"]):
             raise InvalidArgument("a token id is rqt_ and 16 hexadecimal digits")
         expires_at = now + lifetime if (lifetime := fields.get("expires_in")) else 0
-        cutoff = deletable_until(self._policy.directory.tokens.values(), now)
+        tokens = self._policy.directory.tokens.values()
+        cutoff = deletable_until(tokens, now)
+        new = TokenRow(fields["id"], user, fields["verifier"], expires_at)
+        # Otherwise short-lived tokens would pile up behind the cutoff, until the limit ends every warning.
+        for token in superseded_tokens(tokens, new, now):
+            if not token.is_expired(cutoff):
+                await self._calls.propose(commands.DeleteCredential(token.id))
         command = commands.CreateToken(fields["id"], user, fields["verifier"], expires_at, cutoff)
         try:
             await self._calls.propose(command)
