@@ -36,7 +36,7 @@ from raftq.env.disk import RealDisk
 from raftq.env.entropy import RealEntropy, secure_bytes
 from raftq.env.network import RealNetwork, is_wildcard, own_host, parse_ip
 from raftq.env.offload import offload
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import AuthenticationFailed, InvalidArgument, RaftqError
 from raftq.limits import BALLAST_BYTES, FEATURE_LEVEL, MAX_NODE_NAME, MIB
 from raftq.observability.logs import logger
 from raftq.security import scram
@@ -301,8 +301,19 @@ class LoopRuntime:
 
     async def _send_join(self, request: ops.Join, seconds: float) -> ops.Joined:
         assert self._options.join is not None
-        async with self._admin_client(self._options.join, seconds) as client:
-            return await client.cluster.join(request)
+        try:
+            async with self._admin_client(self._options.join, seconds) as client:
+                return await client.cluster.join(request)
+        except AuthenticationFailed as error:
+            password = self._options.admin_password
+            # A supervisor puts that password into the URL of each further process.
+            has_other_login = parse_url(self._options.join).secret not in (None, password)
+            if password is None or has_other_login:
+                raise
+            raise AuthenticationFailed(
+                f"{error}; if the admin password has changed, give this node the current one in "
+                "--admin-password-file or RAFTQ_ADMIN_PASSWORD, and restart it"
+            ) from None
 
     def _seed_client(self, host: str, seconds: float) -> "AsyncClient":
         """Return a client of a seed. All nodes have the same settings, so its port is like this node's."""

@@ -143,6 +143,9 @@ def test_a_node_joins_with_the_admin_password(tmp_path):
         first.ready()
         with pytest.raises(AuthenticationFailed):
             Node("n2", data=tmp_path / "2", join=first.url).open()
+        for url in (first.url, first.url.replace("//", "//admin:outdated@")):
+            with pytest.raises(AuthenticationFailed, match="give this node the current one"):
+                Node("n2", data=tmp_path / "2", join=url, admin_password="outdated").open()
         with Node("n2", data=tmp_path / "3", join=first.url, admin_password=PASSWORD) as second:
             assert run("user whoami", second.url).startswith("admin")
 
