@@ -291,6 +291,26 @@ def test_a_remote_set_may_mix_enums_unless_its_members_share_a_number():
         as_argument({Color.RED, Old.DELETE}, REMOTE, set[New | Color])
 
 
+def test_a_remote_union_of_enums_means_the_member_that_its_sender_has_checked():
+    sent = record(item=Color | Old)(Color.RED)
+    for color in Color, Enum("Paint", "RED GREEN BLUE"):
+        assert as_argument(sent, REMOTE, record("Other", item=color | Old)).item is color.RED
+    unchecked = named(item=Color | Old)(Old.DELETE)
+    assert as_argument(unchecked, REMOTE, named(item=Color | New)).item is New.DELETE
+
+
+def test_a_remote_set_may_mix_flags_with_other_enums():
+    rights = Flag("Rights", "READ WRITE")
+    sent = {rights.WRITE, Old.DELETE}
+    assert as_argument(sent, REMOTE, set[rights | New]) == {rights.WRITE, New.DELETE}
+
+
+def test_a_remote_record_is_translated_for_the_member_of_a_union_that_can_read_it():
+    sent = {"row": record(action=Old)(Old.DELETE)}
+    outer = record("Outer", row=record(action=New))
+    assert as_argument(sent, REMOTE, dict[str, int] | outer).row.action is New.DELETE
+
+
 def test_a_remote_on_failure_gets_the_member_of_the_same_name_in_a_generic_class(create):
     jobs, other, seen = create(), create(), []
     before = Enum("Action", "REMIND DELETE")

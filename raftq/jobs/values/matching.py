@@ -127,7 +127,7 @@ def _worst(fits: Iterable[int]) -> int:
 
 
 def _is_choice(data: Any, node: ShapeNode) -> bool:
-    if node.kind == "flag":
+    if node.kind == "flag" and not node.choices:
         return isinstance(data, int) and not data & ~reduce(or_, node.members.values(), 0)
     return data in (node.choices or node.members.values())
 

@@ -7,7 +7,7 @@ To keep messages small, a large shape is pruned of the fields and enum members t
 import json
 import re
 from collections.abc import Iterable, Sequence
-from enum import Enum, Flag
+from enum import Enum
 from functools import lru_cache, reduce
 from operator import or_
 from types import GenericAlias
@@ -20,6 +20,7 @@ from raftq.jobs.values.hints import TypeHint
 from raftq.jobs.values.kinds import cached_by_class, field_names, is_model, is_record
 from raftq.jobs.values.model_classes import serialized_fields
 from raftq.jobs.values.shapes import (
+    ENUMS,
     RECORDS,
     UNTYPED,
     LocalShape,
@@ -91,10 +92,7 @@ def _annotation_of(values: Iterable[Any]) -> Any:
 
 def _annotation_of_members(cls: type[Enum], instances: list[Enum]) -> Any:
     """Name the members in use, which tells them from the equal numbers of another enum in the same union."""
-    used = frozenset(instances)
-    if issubclass(cls, Flag) or not used <= set(cls):
-        return cls
-    return GenericAlias(cls, Observed(members=used))
+    return GenericAlias(cls, Observed(members=frozenset(instances)))
 
 
 def _annotation_of_instances(cls: type, instances: list[Any]) -> Any:
@@ -128,14 +126,20 @@ def _annotation_of_records(cls: type, instances: list[Any]) -> Any:
 
 @cached_by_class
 def _untyped_fields(cls: Any) -> list[str]:
-    """The fields with `Any` or a type variable in their annotations, whose JSON no serializer writes."""
+    """The fields with `Any` or a type variable in their annotations, whose JSON no serializer writes.
+
+    A named tuple's field with several enums counts too, because the sender does not check it against its annotation.
+    """
     names: list[str] = []
     for name, hint in field_hints(TypeHint(cls)).items():
         shape = local_shape([hint], is_extended=False).shape
         # The description of a tree would be as large as the tree.
         is_recursive = any(node.name == cls.__name__ for node in shape.nodes)
         is_serialized = is_model(cls) and name in serialized_fields(cls)
-        if UNTYPED in shape.reachable(shape.root) and not is_recursive and not is_serialized:
+        enum_count = sum(node.kind in ENUMS for node in shape.nodes)
+        is_unchecked = issubclass(cls, tuple) and enum_count > 1
+        is_untyped = is_unchecked or UNTYPED in shape.reachable(shape.root)
+        if is_untyped and not is_recursive and not is_serialized:
             names.append(name)
     return names
 

@@ -198,8 +198,8 @@ class LocalShape:
             return _literal(get_args(hint.annotation))
         if issubclass(cls, Enum):
             node = _enum(cls, cls.__members__.values())
-            used = _enum(cls, _observed(hint).members)
-            return msgspec.structs.replace(node, choices=list(used.members.values()))
+            used = _written(dict(enumerate(_observed(hint).members)))
+            return msgspec.structs.replace(node, choices=sorted(used.values(), key=repr))
         if is_model(cls) and not any(map(is_model, cls.__bases__)):
             return ShapeNode("other", cls.__name__)  # `BaseModel` itself cannot be inspected.
         self._constraints += model_classes.constraints_of(cls)

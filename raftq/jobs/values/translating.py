@@ -37,6 +37,7 @@ from raftq.jobs.values.retyping import is_plain_value, may_be_coerced, retyped
 from raftq.jobs.values.shapes import (
     ARRAYS,
     ENUMS,
+    LEAF_CLASSES,
     MODEL_BYTES,
     OBJECTS,
     RECORDS,
@@ -167,7 +168,8 @@ class _Translation:
         members = self._sent_matcher.best_members(data, sent, is_in_model=position.is_in_sent_model)
         if position.is_in_sent_model:
             return members
-        if self._sent.is_inferred:  # Its union stands for all the values of a dict or a list.
+        if self._sent.is_inferred and not self._are_declared_enums(members):
+            # Its union stands for all the values of a dict or a list.
             labels = {self._own.node(each).label for each in self._own.alternatives(own)}
             members = [each for each in members if self._sent.node(each).label in labels] or members
             enums = [node for node in map(self._sent.node, members) if node.kind in ENUMS]
@@ -179,6 +181,14 @@ class _Translation:
         if members and self._sent.node(members[0]).kind in RECORDS:
             return [each for each in members if self._sent.node(each).kind in RECORDS]
         return members[:1]
+
+    def _are_declared_enums(self, members: list[Ref]) -> bool:
+        """Whether these are enums of a union in the sender's code, so that it has checked that it means the first.
+
+        In a union that is inferred from values, each of several enums has `choices`.
+        """
+        enums = [node for node in map(self._sent.node, members) if node.kind in ENUMS]
+        return len(enums) > 1 and not enums[0].choices
 
     def _counterparts(self, data: Any, member: Ref, sent: Ref, own: Ref) -> list[Ref]:
         """The reader's members that may stand for one of the sender's, the likeliest first."""
@@ -310,6 +320,12 @@ class _Translation:
     def _retyped(self, data: Any, sent: ShapeNode, own: ShapeNode, position: JsonPosition) -> Any:
         """Pass a value whose type has changed if it keeps its meaning (rule 2). Raises: Misfit otherwise."""
         if self._sent.is_inferred:
+            is_scalar = own.kind in LEAF_CLASSES or (
+                own.kind in ENUMS and data not in own.members.values()
+            )
+            if is_scalar and isinstance(data, dict | list) and not position.is_in_own_model:
+                # Otherwise another member of a union would read the value without its translation.
+                raise Misfit(f"expected {own.label}, but the JSON has {type(data).__name__}")
             return data
         if (
             self._is_result
