@@ -11,6 +11,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
@@ -19,14 +20,16 @@ from msgspec.structs import replace
 from raftq.calls.format import Call, MalformedTask, decode, encode
 from raftq.client.client import BaseClient
 from raftq.client.stored import StoredBodies
-from raftq.errors import AccessDenied, InvalidArgument, InvalidCall, RaftqError
+from raftq.errors import AccessDenied, InvalidCall, RaftqError
 from raftq.jobs.core.binding import candidate_values
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.core.template_fields import arguments_in
 from raftq.jobs.definitions import TaskDefinition, TaskRegistry
 from raftq.jobs.unique import SentCall
+from raftq.jobs.values.kinds import fields_of, is_record
 from raftq.jobs.values.shapes import Shape
+from raftq.worker.loading import signature_of
 
 _HIDING_NUMBERS: Final = frozenset({"flag", "model", "RootModel"})
 """The JSON of these types may lack a member's number: flags are added up, and a model can have serializers."""
@@ -77,20 +80,37 @@ def _shapes_in_id(call: Call, task: TaskDefinition) -> list[Shape]:
 
 
 def _defaults_in_id(call: Call, task: TaskDefinition) -> set[str]:
-    """Return the parameters in the task's `dedup_id` that the call leaves to a numbered member as their default."""
-    names = arguments_in(task.options.dedup_id, "dedup_id")
+    """Return the parameters in the task's `dedup_id` that the call leaves to a default with a numbered member."""
     args = [None] * len(call.args)
     kwargs = dict.fromkeys(call.kwargs)
     try:
+        names = _parameters_in_id(task)
         candidates = candidate_values(task.function, names, args, kwargs, takes_context=False)
-    except (TypeError, ValueError):
+        return {
+            name for values in candidates for name in values if _has_numbered_member(values[name])
+        }
+    except (TypeError, ValueError, AttributeError, RecursionError):  # A default can be any object.
         return set()
-    return {
-        name
-        for values in candidates
-        for name, value in values.items()
-        if isinstance(value, Enum) and isinstance(value.value, int)
-    }
+
+
+@lru_cache(1024)
+def _parameters_in_id(task: TaskDefinition) -> tuple[str, ...]:
+    """Return the parameters whose defaults may be in the task's ids. A function may use any. Raises: ValueError."""
+    if not callable(task.options.dedup_id):
+        return arguments_in(task.options.dedup_id, "dedup_id")
+    parameters = signature_of(task.function, follow_wrapped=True).parameters.values()
+    return tuple(each.name for each in parameters if each.default is not each.empty)
+
+
+def _has_numbered_member(value: Any) -> bool:
+    if isinstance(value, Enum):
+        return isinstance(value.value, int)
+    if is_record(type(value)):
+        value = fields_of(value)
+    if isinstance(value, dict):
+        value = list(value.items())
+    is_collection = isinstance(value, list | tuple | set | frozenset)
+    return is_collection and any(map(_has_numbered_member, value))
 
 
 def _members_in(shapes: Sequence[Shape]) -> dict[tuple[str, int], str]:
@@ -195,15 +215,26 @@ def _is_false_duplicate(
     # No call describes its defaults. They can make a difference only if just one of the two uses them.
     if not is_renumbered and _defaults_in_id(original, task) == _defaults_in_id(call, task):
         return False
-    if not task.is_remote:
-        with suppress(InvalidArgument, InvalidCall):
-            meant = tasks.read(original)
-            return task.dedup_id(meant.args, meant.kwargs) != call.dedup_id
-    return True
+    if task.is_remote:
+        return True
+    try:
+        earlier = tasks.read(original)
+    except InvalidCall:
+        return True
+    # JSON can change an id, as of a tuple, and a function may use the time. So both ids are made anew.
+    with suppress(Exception):  # An id's function is the application's code.
+        later = tasks.read(decode(encode(call)))
+        return task.dedup_id(earlier.args, earlier.kwargs) != task.dedup_id(
+            later.args, later.kwargs
+        )
+    return is_renumbered
 
 
-def with_named_id(outgoing: OutgoingCall) -> OutgoingCall:
-    """Return the call with an id that only its repeats under the same numbering share."""
-    text = ascii((outgoing.dedup_id, sorted(numbered_members(outgoing.call).items())))
+def with_next_id(outgoing: OutgoingCall) -> OutgoingCall:
+    """Return a false duplicate with another id, which may be taken too.
+
+    That id depends only on the previous one, so a repeat finds it however it passes its arguments.
+    """
+    text = f"after {outgoing.dedup_id}"
     call = replace(outgoing.call, dedup_id=hashlib.sha256(text.encode()).hexdigest()[:32])
     return outgoing._replace(call=call, body=encode(call), dedup_id=call.dedup_id)

@@ -190,6 +190,40 @@ def test_a_number_is_also_taken_over_from_or_by_a_default(create, is_batch):
     assert enqueue(NewAction.DELETE, 8) == enqueue(NewAction.DELETE, 8) != second
 
 
+def with_default(jobs, default, dedup_id):
+    def act(user, action: type(default) = default): ...
+
+    return jobs.task(name="act", dedup_id=dedup_id)(act)
+
+
+def test_a_call_that_spells_out_its_default_is_a_duplicate_although_json_changes_it(jobs):
+    task = with_default(jobs, OldAction.REMIND, "{user}-{action}")
+    assert task.enqueue((7, 8)).id == task.enqueue((7, 8), OldAction.REMIND).id
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_each_member_that_takes_over_a_number_gets_one_job(create, is_batch):
+    newest = enum.IntEnum("Action", "CREATE ARCHIVE DELETE REMIND")
+    ids = []
+    for member in OldAction.REMIND, NewAction.DELETE, newest.ARCHIVE:
+        jobs = create()
+        task = with_default(jobs, member, "{user}-{action}")
+        ids += send(jobs, [(task, 7, member), (task, 7)], is_batch=is_batch)
+    assert list(map(ids.index, ids)) == [0, 0, 2, 2, 4, 4]
+
+
+@pytest.mark.parametrize("is_function", [False, True])
+def test_a_number_is_also_taken_over_inside_a_default(create, is_function):
+    def version(member):
+        step = make_dataclass("Step", [("kind", type(member))])(member)
+        dedup_id = (lambda user, action=step: action.kind) if is_function else "{action.kind}"
+        return with_default(create(), step, dedup_id), step
+
+    old, remind = version(OldAction.REMIND)
+    new, _ = version(NewAction.DELETE)
+    assert old.enqueue(7, remind).id == old.enqueue(7).id != new.enqueue(7).id
+
+
 def test_a_number_is_also_taken_over_in_a_moved_parameter(create):
     def before(user, action: OldAction): ...
 
