@@ -11,6 +11,8 @@ from raftq.calls.aborting import abort_job
 from raftq.calls.finding import JobFinder
 from raftq.contrib.django import declared
 from raftq.contrib.django.api import base
+from raftq.contrib.django.time_limits import call_within
+from raftq.worker.control import JobControl
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
 
@@ -22,6 +24,10 @@ async def sleep_function():
     except asyncio.CancelledError:
         calls.put("cancelled")
         raise
+
+
+async def pause_function():
+    return await asyncio.sleep(0, "done")
 
 
 async def double_function(number):
@@ -41,6 +47,18 @@ def test_an_abortable_task_passes_through_its_call_method(configured, monkeypatc
         double.enqueue(4)
         with working():
             assert calls.get(timeout=60) == (double.module_path, 8)
+
+
+def test_an_abort_spares_later_jobs_of_a_task_whose_call_method_copies_it(configured, monkeypatch):
+    monkeypatch.setattr(declared, "_validated", dict(declared._validated))
+    original = base.Task.call
+    monkeypatch.setattr(base.Task, "call", lambda task: original(task.using(priority=1)))
+    with configured():
+        path = base.task()(pause_function).module_path
+        for _ in range(2):
+            control = JobControl()
+            assert call_within(None, declared.find_task(path), control) == "done"
+            control.abort()
 
 
 @pytest.mark.parametrize("options", [{}, {"results": True}])

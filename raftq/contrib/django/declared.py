@@ -11,12 +11,15 @@ from contextlib import suppress
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from django.utils.module_loading import autodiscover_modules
 
 from raftq.calls import format as call_format
 from raftq.contrib.django.api import base
+
+JOB_WRAPPER_MARK: Final = "_raftq_wraps_one_job"
+"""An attribute of the function in a copy of a task that the worker has made for one job."""
 
 _validated: dict[str, Any] = {}
 """The tasks by their functions' paths. An import of that path misses a task like `later = task(function)`."""
@@ -28,6 +31,9 @@ class UnknownTask(call_format.UnknownTask):
 
 def remember(task: Any) -> None:
     """Register a task that Django validates, which it does at the declaration and again for each `using`."""
+    # The worker's wrapper belongs to one job, whose abort would cancel all later jobs of the task.
+    if hasattr(task.func, JOB_WRAPPER_MARK):
+        return
     known = _validated.get(task.module_path)
     if known is None or known.func is not task.func:
         _validated[task.module_path] = task

@@ -7,6 +7,7 @@ from typing import Any
 
 from asgiref.sync import iscoroutinefunction
 
+from raftq.contrib.django.declared import JOB_WRAPPER_MARK
 from raftq.jobs.core.time_limits import call_with_soft_limit
 from raftq.worker.control import JobControl
 
@@ -31,10 +32,11 @@ def _abortable(task: Any, control: JobControl) -> Any:
     async def function(*args: Any, **kwargs: Any) -> object:
         return await control.wait_for(task.func(*args, **kwargs))
 
+    setattr(function, JOB_WRAPPER_MARK, True)
     state = {field.name: getattr(task, field.name) for field in fields(task)}
     state.update(getattr(task, "__dict__", {}))
     state["func"] = function
-    # The constructor would validate the copy, and thereby declare it as a task.
+    # The constructor would validate the task again for each job.
     copy = object.__new__(type(task))
     for name, value in state.items():
         object.__setattr__(copy, name, value)
