@@ -263,6 +263,11 @@ UNIQUE_TYPES_HEADER: Final = _declare(ReservedName(
     meaning="Identifies the types of that job's arguments.",
     is_copied=True,
 ))
+UNIQUE_NAMES_HEADER: Final = _declare(ReservedName(
+    "header", "unique-names", owner="jobs.tokens",
+    meaning="The names of that job's positional arguments.",
+    is_copied=True,
+))
 
 # fmt: on
 

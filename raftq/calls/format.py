@@ -88,7 +88,7 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     types: str | None = None
     """The `joint_digest` of the shapes, in a message that would be too large with them."""
     argument_names: Any = None
-    """The names of the first `args`, which only tools read. `with_names` adds them, and `encode` does not."""
+    """The names of the first `args` in the sender's code. `with_names` adds them, and `encode` does not."""
 
     @property
     def is_extended(self) -> bool:

@@ -21,7 +21,7 @@ from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
 from raftq.endings import REJECTED
 from raftq.errors import InvalidArgument, InvalidCall
-from raftq.jobs.core.arguments import misfit_before_call
+from raftq.jobs.core.arguments import misfit_before_call, misfit_of_order
 from raftq.jobs.core.attempts import EXPIRES
 from raftq.jobs.core.binding import argument_hints, result_hint
 from raftq.jobs.core.queues import OutgoingCall
@@ -309,7 +309,9 @@ class TaskRegistry:
         return f"{name[:_NAME_LENGTH_MAX]!r} is not declared in this worker; {advice}"
 
     def read(self, call: Call) -> Call:
-        """Decode the typed arguments of a known task's call. Raises: InvalidCall."""
+        """Return a known task's call with the arguments that its sender meant. Raises: InvalidCall."""
+        if call.argument_names and (problem := misfit_of_order(self._tasks[call.task], call)):
+            raise InvalidCall(problem)
         if not call.typed_arguments and not call.hinted_arguments:
             return call
         tasks = [self._tasks[call.task], self.get(call.annotated_by or "")]

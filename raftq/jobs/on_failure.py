@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from raftq.backoff import Backoff
 from raftq.calls.format import Call, encode
+from raftq.calls.seen import argument_names
 from raftq.client.client import BaseClient
 from raftq.client.encryption import OVERHEAD_BYTES
 from raftq.client.message import BaseMessage
@@ -140,6 +141,7 @@ def failure_call(on_failure: OnFailure, call: Call, tasks: TaskRegistry) -> Outg
         may_get_own_key=True,  # A queue that is ordered by key gives it a unique one.
         dedup_id=None,
         acks="quorum",
+        argument_names=tuple(argument_names(call)),  # Its parameters may have been reordered too.
     )
 
 

@@ -19,9 +19,9 @@ from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
 from raftq.errors import Conflict
 from raftq.jobs.absorbing import UniqueCallProperties
-from raftq.jobs.core.arguments import misfit_before_call
+from raftq.jobs.core.arguments import misfit_before_call, misfit_of_order
 from raftq.jobs.definitions import TaskDefinition
-from raftq.reserved_names import UNIQUE_TERMS_HEADER, UNIQUE_TYPES_HEADER
+from raftq.reserved_names import UNIQUE_NAMES_HEADER, UNIQUE_TERMS_HEADER, UNIQUE_TYPES_HEADER
 from raftq.task_groups import together
 
 _LAYOUT_BYTES_MAX: Final = 4_096
@@ -38,6 +38,8 @@ class UniqueToken(NamedTuple):
     """None in a token of release 0.7.0."""
     types: str
     """A digest of the arguments' annotations; "" for plain JSON, or if the sender did not note them."""
+    argument_names: tuple[str, ...]
+    """The names of the first positional arguments, if the sender has noted them."""
 
     def fits(self, task: TaskDefinition, new_call: Call) -> bool:
         """Return whether this version of the task could run the token's job."""
@@ -46,8 +48,13 @@ class UniqueToken(NamedTuple):
         if not self.layout:
             return not _has_classes(new_call)
         positional, names = json.loads(self.layout)
-        call = Call(task=task.name, args=[None] * positional, kwargs=dict.fromkeys(names))
-        if misfit_before_call(task, call, may_lack_arguments=False):
+        call = Call(
+            task=task.name,
+            args=[None] * positional,
+            kwargs=dict.fromkeys(names),
+            argument_names=list(self.argument_names),
+        )
+        if misfit_before_call(task, call, may_lack_arguments=False) or misfit_of_order(task, call):
             return False
         if not self.types:
             return not _has_classes(new_call)
@@ -62,7 +69,9 @@ def new_token(
     layout = json.dumps([len(call.args), list(call.kwargs)])
     if len(layout) > _LAYOUT_BYTES_MAX:
         layout = ""
-    return UniqueToken(call.id, now, layout, terms, _types_of(call, task))
+    return UniqueToken(
+        call.id, now, layout, terms, _types_of(call, task), task.argument_names(call)
+    )
 
 
 def _types_of(call: Call, task: TaskDefinition) -> str:
@@ -153,6 +162,7 @@ def _headers_of(token: UniqueToken) -> dict[str, str]:
     return {
         UNIQUE_TERMS_HEADER: msgspec.json.encode(token.terms).decode(),
         UNIQUE_TYPES_HEADER: token.types,
+        UNIQUE_NAMES_HEADER: " ".join(token.argument_names),
     }
 
 
@@ -163,4 +173,5 @@ def _token_in(message: BaseMessage) -> UniqueToken:
         msgspec.json.decode(header, type=UniqueCallProperties) if isinstance(header, str) else None
     )
     types = str(message.headers.get(UNIQUE_TYPES_HEADER, ""))
-    return UniqueToken(text, message.timestamp, layout, terms, types)
+    names = str(message.headers.get(UNIQUE_NAMES_HEADER, "")).split()
+    return UniqueToken(text, message.timestamp, layout, terms, types, tuple(names))

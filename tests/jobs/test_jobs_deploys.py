@@ -114,6 +114,32 @@ def test_a_unique_job_still_absorbs_calls_after_its_task_gains_an_optional_param
     assert task.enqueue(account="acme").id == waiting.id
 
 
+def test_a_job_does_not_run_with_swapped_arguments_or_absorb_a_call(create):
+    old = create().task(name="pay", unique="{payer}")(lambda payer, payee: None)
+    stale = old.enqueue("ada", "bob")
+    jobs = create(unknown_task_timeout=0)
+    payers = []
+
+    def note(payee, payer):
+        payers.append(payer)
+
+    refund = jobs.task(name="refund", delivery_limit=1)(note)
+    pay = jobs.task(name="pay", unique="{payer}", delivery_limit=1, on_failure=refund)(note)
+    pay.enqueue("bob", "ada")
+    jobs.worker(burst=True).run()
+    assert payers == ["ada"]
+    assert "for 'payer' would reach the parameter 'payee'" in stale.status().error
+
+
+def test_a_job_runs_if_its_renamed_parameter_stays_as_an_alias(create):
+    declare(create()).enqueue("acme")
+    jobs = create()
+    tenants = []
+    jobs.task(name="task")(lambda tenant=None, account=None: tenants.append(tenant))
+    jobs.worker(burst=True).run()
+    assert tenants == ["acme"]
+
+
 def test_a_worker_warns_of_a_queue_that_refuses_a_unique_task(jobs, client, prefix, caplog):
     client.create_queue(f"{prefix}default", priorities=10)
     declare(jobs, unique="{account}")

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from raftq.calls.format import Call
 from raftq.jobs.checking.deployment import Incompatibility
-from raftq.jobs.core.arguments import misfit_before_call
+from raftq.jobs.core.arguments import misfit_before_call, misfit_of_order
 from raftq.jobs.core.decorators import CallArguments, innermost_calls
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.worker.loading import signature_of
@@ -35,7 +35,7 @@ def signature_misfit(task: DeclaredTask, call: Call) -> Incompatibility | None:
 def _moved_parameter(task: DeclaredTask, call: Call) -> Incompatibility | None:
     """Find a positional argument that would reach another parameter, although the task still has its own.
 
-    Such a job does not fail: it runs with wrong values.
+    A worker refuses only some of these jobs, and runs the others with wrong values.
     """
     if not isinstance(call.argument_names, list):
         return None
@@ -44,6 +44,8 @@ def _moved_parameter(task: DeclaredTask, call: Call) -> Incompatibility | None:
             reason = f"the argument for {meant!r} would reach the parameter {reached!r}"
             remedy = "Keep the order of the parameters until those jobs have run, and add new ones at the end"
             return Incompatibility("problem", "arguments", reason, remedy)
+    if refusal := misfit_of_order(task, call):
+        return changed_arguments(refusal)
     return None
 
 

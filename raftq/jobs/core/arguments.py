@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Any
 
 from raftq.calls.format import Call
+from raftq.calls.seen import argument_names
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.worker.loading import signature_of
 
@@ -20,6 +21,24 @@ from raftq.worker.loading import signature_of
 def misfit_before_call(task: DeclaredTask, call: Call, *, may_lack_arguments: bool) -> str | None:
     """Return why the task would refuse the call's arguments, if that is certain."""
     return _misfit(task.function, task, call, may_lack_arguments=may_lack_arguments)
+
+
+def misfit_of_order(task: DeclaredTask, call: Call) -> str | None:
+    """Return why the call must not run, if one of its arguments would reach the parameter of another.
+
+    Python would accept such a call, and run it with wrong values. A parameter that the sender did not name may
+    be a renamed one, so it takes any argument.
+    """
+    sent_names = argument_names(call)
+    if not sent_names:
+        return None
+    for meant, reached in zip(sent_names, task.argument_names(call), strict=False):
+        if meant != reached and reached in sent_names:
+            return (
+                f"{task.name!r} does not take this call: "
+                f"the argument for {meant!r:.200} would reach the parameter {reached!r}"
+            )
+    return None
 
 
 def misfit_behind(error: BaseException, task: DeclaredTask, call: Call) -> str | None:

@@ -99,7 +99,7 @@ class DeclaredTask:
         return self.options.dedup_id is not None
 
     def argument_names(self, call: Call) -> tuple[str, ...]:
-        """Return the names of the call's first positional arguments, for the CLI and the UI."""
+        """Return the names of the call's first positional arguments."""
         if not call.args:
             return ()
         return positional_names(
