@@ -117,6 +117,23 @@ def test_decorators_and_calls_inside_a_task_are_not_mistaken_for_a_newer_call(
     assert (worker.stats.succeeded, worker.stats.failed) == (1, 1)
 
 
+@base.task
+def pay(payee, payer):
+    pass
+
+
+def test_a_call_with_reordered_parameters_waits_and_then_fails(configured, client, queue):
+    call = {"task": pay.module_path, "args": ["a", "b"], "argument_names": ["payer", "payee"]}
+    with configured(queue_options={"delivery_limit": 1}):
+        pay.enqueue("b", "a")
+        client.send(queue, json.dumps(call).encode())
+        client.send(queue, json.dumps(call).encode(), timestamp=time.time() - 3_700)
+        with working() as worker:
+            until(lambda: worker.stats.succeeded + worker.stats.failed >= 2)
+    assert (worker.stats.succeeded, worker.stats.failed) == (1, 1)
+    assert [each.offset for each in client.dead_letters(queue)] == [2]
+
+
 def test_a_call_that_only_lacks_an_argument_fails_at_once(configured, client, queue, caplog):
     with configured(queue_options={"delivery_limit": 1}), working() as worker:
         for task in (plain, contextual, decorated):

@@ -33,8 +33,9 @@ from raftq.contrib.django.logs import prepare_logging
 from raftq.contrib.django.shared_loop import is_abandoned, share_running_loop, use_shared_loop
 from raftq.contrib.django.time_limits import call_within
 from raftq.env.threads import run_on_thread
+from raftq.errors import InvalidCall
 from raftq.federation.polled import WorkerClient
-from raftq.jobs.core.arguments import misfit_before_call, misfit_behind
+from raftq.jobs.core.arguments import misfit_before_call, misfit_behind, misfit_of_order
 from raftq.jobs.core.attempts import (
     call_or_reject,
     job_options,
@@ -176,11 +177,14 @@ class TaskHandler(SupervisedHandler):
             self._wait_for_newer_worker(call, message, str(error))
             raise
         declaration = self.backend.settings.declaration(attempt.result.task)
+        reordered = misfit_of_order(declaration, call)
         # Django does not check a call when it is enqueued, so a missing argument is most likely a bug.
-        if problem := misfit_before_call(declaration, call, may_lack_arguments=True):
+        if problem := reordered or misfit_before_call(declaration, call, may_lack_arguments=True):
             self._wait_for_newer_worker(call, message, problem)
         attempt.settlement = job.settlement
         job.attempt = attempt
+        if reordered:
+            raise InvalidCall(reordered)
         self._run(attempt, call, message)
 
     def _wait_for_newer_worker(self, call: Call, message: BlockingMessage, problem: str) -> None:
