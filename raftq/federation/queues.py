@@ -19,7 +19,7 @@ from raftq.client.administration.existing import (
     log_differences,
 )
 from raftq.client.administration.unread import check_read
-from raftq.client.compat.pickles import added_fields
+from raftq.client.compat.pickles import added_fields_of
 from raftq.client.options import QueueOptions, Start, read_queue_options
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import (
@@ -62,7 +62,7 @@ from raftq.wire import operations as ops
 Result = TypeVar("Result")
 
 
-@added_fields("creator", "standby_lag")  # Pickles of earlier releases lack these.
+@added_fields_of(QueueSummary)
 @dataclass(frozen=True, slots=True)
 class FederatedQueue(QueueSummary):
     """A `QueueSummary` with its clusters. `partitions` is their total; `id` changes with a move."""
@@ -71,7 +71,7 @@ class FederatedQueue(QueueSummary):
     prefer: Preference
 
 
-@added_fields("restoring_from", "is_standby", "standby_lag")
+@added_fields_of(QueueDescription)
 @dataclass(frozen=True, slots=True)
 class FederatedDescription(QueueDescription):
     """The partitions of all parts, except those on the clusters in `unavailable`."""

@@ -11,6 +11,7 @@ from compat_processes import CURRENT, HERE, LAST_TWO, RELEASES, SIXTH, run_scrip
 
 import raftq
 from raftq.compat import MOVED, find_moved
+from raftq.federation.queues import FederatedDescription
 from raftq.past import record
 
 
@@ -107,3 +108,10 @@ def test_released_pickles_load_with_all_their_fields(tree, tmp_path):
         assert restricted(contents(pickle.loads(data)), released) == released
     seen = {name for _, released in pairs for name in classes(released)}
     assert {"DeadLetter", "DeliveryReceipt", "Event", "PartitionThen", "Reason"} <= seen
+
+
+def test_a_federated_standby_that_0_6_0_pickled_stays_a_standby():
+    loaded = object.__new__(FederatedDescription)
+    loaded.__setstate__(["jobs", 1, {}, "default", (), None, 1, None, True, 2.5, ("east",), ()])
+    assert (loaded.is_standby, loaded.standby_lag, loaded.clusters) == (True, 2.5, ("east",))
+    assert (loaded.filters, loaded.unmatched) == ({}, 0)

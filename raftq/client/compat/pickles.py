@@ -21,6 +21,15 @@ def added_fields(*names: str) -> Callable[[Class], Class]:
         for name, value in (defaults | dict(zip(stored, state, strict=True))).items():
             object.__setattr__(self, name, value)
 
+    return _restoring_with(restore)
+
+
+def added_fields_of(base: Any) -> Callable[[Class], Class]:
+    """Apply a base class's `added_fields` to a subclass, in which `dataclass` overrides them."""
+    return _restoring_with(base.__setstate__)
+
+
+def _restoring_with(restore: Callable[[Any, list[object]], None]) -> Callable[[Class], Class]:
     def decorate(kind: Class) -> Class:
         setattr(kind, "__setstate__", restore)  # noqa: B010 - mypy refuses the assignment.
         return kind
