@@ -1,6 +1,7 @@
 """Flows that meet early acks, long absences, a lost journal, foreign keys and full queues."""
 
 import asyncio
+import json
 import threading
 import time
 
@@ -10,12 +11,22 @@ import pytest
 from jobs_album import Album, failure_of, retry, wait_for_members
 from jobs_world import working
 from support.waiting import until
+from typer.testing import CliRunner
 
 import raftq
 from raftq.backoff import Backoff
 from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.state import Aborted, Blocked, Died, FlowState, Retried, Unrecorded
+from raftq.calls.flows.state import (
+    Aborted,
+    Blocked,
+    Died,
+    FlowState,
+    Retried,
+    Succeeded,
+    Unrecorded,
+)
 from raftq.calls.ids import JobId
+from raftq.cli.main import app
 from raftq.jobs import Progress, current
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
@@ -292,3 +303,44 @@ def test_a_full_queue_does_not_hold_back_the_members_in_another(
     jobs.worker(burst=True).run()
     assert sorted(runs) == list(range(7))
     assert client.describe_queue(prefix + "stalled").depth == 4
+
+
+def test_a_success_in_a_dead_flow_outlasts_the_result_log(jobs, cluster, client, prefix):
+    album = Album(jobs)
+    album.broken = {0}
+    job = album.start(1)
+    with working(jobs):
+        failure_of(job)
+        album.broken = set()
+        client.redrive(prefix + "default")
+        wait_for_members(client, prefix + "default", 0)
+    with working(jobs):
+        until(lambda: with_journal(cluster, job).succeeded)
+    shown = CliRunner().invoke(app, ["job", "show", job.id, "--json", "--url", cluster.url])
+    steps = json.loads(shown.stdout)["flow"]["steps"]
+    assert [step["state"] for step in steps] == ["succeeded", "pending"]
+    client.delete_queue(prefix + "raftq-results", force=True)
+    retry(cluster, job)
+    with working(jobs):
+        assert job.result(60) == [0]
+    assert album.runs == [0, 0, "publish"]
+
+
+def test_a_retry_is_recorded_after_a_concurrent_success(jobs, cluster, monkeypatch):
+    album = Album(jobs)
+    album.broken = {0, 1}
+    job = album.start(2)
+    with working(jobs):
+        failure_of(job)
+    append = FlowJournal.append
+
+    async def append_after_a_worker(journal, record):
+        if not journal.state.succeeded:
+            rival = await FlowJournal.open(journal.client, journal.flow)
+            await append(rival, Succeeded(members=[0]))
+        await append(journal, record)
+
+    monkeypatch.setattr(FlowJournal, "append", append_after_a_worker)
+    retry(cluster, job)
+    state = with_journal(cluster, job)
+    assert (state.retries, state.succeeded) == (1, {0})

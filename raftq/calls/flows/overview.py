@@ -152,7 +152,8 @@ async def read_overview(
     statuses = await statuses_of(journal.client, members)
     if state.death is not None:
         # These have failed, but were acknowledged, so their queues show successes.
-        statuses |= dict.fromkeys(state.death.acknowledged, MessageStatus("dead"))
+        acknowledged = set(state.death.acknowledged) - state.succeeded
+        statuses |= dict.fromkeys(acknowledged, MessageStatus("dead"))
     failing = [each for each in members if _has_failed(statuses[each.number], state)]
     recorded = {each.id: each for each in state.death.failed} if state.death else {}
     failed = [
@@ -234,7 +235,7 @@ def _step(
     is_present = recorded < len(members) and members.start <= len(state.succeeded)
     is_unfinished = any(status.state in UNFINISHED for status in known)
     step_state: StepState = "pending"
-    if is_present and state.death is not None:
+    if is_present and state.death is not None and members.start <= state.succeeded_at_death:
         step_state = "running" if is_unfinished else "failed"
         if not known:
             failed = len(state.death.failed)

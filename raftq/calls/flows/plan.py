@@ -3,6 +3,7 @@
 A plan is a call of the task `FLOW_TASK` with one more field, so every tool treats a flow as a job.
 """
 
+from bisect import bisect_right
 from itertools import accumulate
 from typing import Annotated, Final
 
@@ -69,6 +70,9 @@ class FlowPlan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Return the members of each step."""
         stops = accumulate(self.step_sizes)
         return [range(stop - size, stop) for size, stop in zip(self.step_sizes, stops, strict=True)]
+
+    def step_of(self, member: int) -> int:
+        return bisect_right(list(accumulate(self.step_sizes)), member)
 
 
 class _PlanVersion(msgspec.Struct):

@@ -62,9 +62,19 @@ async def prepare_retry(client: AsyncClient, flow: SeenJob, retry_jobs: RetryJob
         copies, lost = await _return_forwarded(client, queue, own, retry_jobs)
         moved |= copies
         gone += lost
-    with suppress(Conflict):  # Another retry has come first.
-        resend = [member.number for member in gone]
-        await journal.append(Retried(resend=resend, moved=MemberReceipts.of(moved)))
+    await _record_retry(journal, [member.number for member in gone], moved)
+
+
+async def _record_retry(journal: FlowJournal, resend: list[int], moved: dict[int, Receipt]) -> None:
+    """Append the retry, unless another has come first. Workers may record successes meanwhile."""
+    retries = journal.state.retries
+    while journal.state.retries == retries:
+        succeeded = journal.state.succeeded
+        copies = {member: each for member, each in moved.items() if member not in succeeded}
+        try:
+            await journal.append(Retried(resend=resend, moved=MemberReceipts.of(copies)))
+        except Conflict:
+            await journal.read()
 
 
 async def _return_forwarded(

@@ -166,6 +166,8 @@ class FlowState:
     """Why the present step is not sent."""
     blocked_since: float | None = None
     death: Died | None = None
+    succeeded_at_death: int = 0
+    """How many members had succeeded by then. The rest of the failed step may have succeeded since."""
     is_reported: bool = False
     retries: int = 0
     is_aborted: bool = False
@@ -198,6 +200,7 @@ class FlowState:
                 self.unrecorded_since = at
             case Died():
                 self.death = record
+                self.succeeded_at_death = len(self.succeeded)
                 self.blocked_since = None  # Another worker may be able to send the `on_failure`.
                 self.is_reported = False
             case Reported():
@@ -227,6 +230,11 @@ class FlowState:
     def is_blank(self) -> bool:
         """Whether the journal knows of no send, and of no retry."""
         return not (self.intent or self.placed or self.succeeded or self.retries)
+
+    @property
+    def in_doubt(self) -> list[int]:
+        """The members that may be in their queues, at unknown positions (rule 1)."""
+        return [] if self.intent is None else self.unsent(self.intent.members)
 
     def unsent(self, members: Iterable[int]) -> list[int]:
         """Return those of these members that are not known to be stored."""

@@ -13,6 +13,7 @@ runner    runs one flow as far as it can go
 sending   enqueues one step, exactly once
 records   reads the results of a wide step in one pass
 endings   decides whether a member has succeeded
+successes copies successes to the journal, also those of dead flows
 cleanup   removes the journals of ended flows
 previous  the jobs of `current().previous`
 recorded  runs flows in the testing mode

@@ -45,6 +45,7 @@ from raftq.jobs.flows.leases import FlowLease, FlowLeases, Requeue
 from raftq.jobs.flows.queues import provide_journal
 from raftq.jobs.flows.runner import FlowRunner, RunnerServices, left_to_others
 from raftq.jobs.flows.sending import TargetQueues
+from raftq.jobs.flows.successes import DeadFlows
 from raftq.jobs.outcomes import UNFINISHED
 from raftq.queue_options import DEFAULTS
 from raftq.task_groups import at_most, cancel_all
@@ -78,11 +79,13 @@ class FlowConsumer:
         self._queues = TaskQueues(client, settings, partial(tasks.new_queue, settings))
         self._results = ResultLog(client, self._queues)
         self._targets = TargetQueues(client, self._queues, tasks)  # Checks the calls' queues.
+        self._dead_flows = DeadFlows(client, self._application, self._targets, self._results)
         self._waits = MessageWaits(client)
         self._leases = FlowLeases(client)  # The flows in flight here, whose timeouts it extends.
         self._cleanup = JournalCleanup(client, settings)  # Deletes the records of ended flows.
         self._loop = asyncio.get_running_loop()
         self._background: list[asyncio.Task[None]] = []
+        self._dead_check: asyncio.Task[None] | None = None
         self._runners: dict[FlowLease, FlowRunner] = {}
         self._is_refused = False
 
@@ -92,6 +95,8 @@ class FlowConsumer:
     async def close(self, seconds: float) -> None:
         """Requeue every flow. Call it once the worker's jobs are settled, so that their successes count."""
         await cancel_all(self._background)
+        if self._dead_check is not None:
+            await cancel_all([self._dead_check])
         runners = list(self._runners.values())
         end = self._loop.time() + seconds
         plans = await self._leases.stop(seconds / 2)
@@ -149,6 +154,8 @@ class FlowConsumer:
     async def _receive_for_a_while(self) -> None:
         services, journal = await self._prepare()
         self._is_refused = False
+        if self._dead_check is None or self._dead_check.done():
+            self._dead_check = self._loop.create_task(self._check_dead_flows(services, journal))
         until = self._loop.time() + _CHECK_SECONDS
         while self._loop.time() < until:
             capacity = await self._leases.wait_for_capacity()
@@ -171,6 +178,17 @@ class FlowConsumer:
                 lease = self._leases.add(message, asked_at=asked_at)
                 lease.task = self._loop.create_task(self._handle_delivery(services, journal, lease))
                 lease.task.add_done_callback(partial(self._forget_delivery, lease))
+
+    async def _check_dead_flows(self, services: RunnerServices, journal: QueueSummary) -> None:
+        """Journal the successes of dead flows, and return when the next pass is due."""
+        try:
+            await self._dead_flows.record_successes(journal)
+        except RaftqError as error:
+            if not error.retriable and not isinstance(error, QueueNotFound):
+                _warn(f"cannot record the successes of dead flows: {describe(error)}")
+        except Exception:  # Rule 2.
+            log.exception("cannot record the successes of dead flows")
+        await asyncio.sleep(services.look_seconds)
 
     async def _prepare(self) -> tuple[RunnerServices, QueueSummary]:
         """Check the grants, the key and the logs. Return what the runners share, and the journal."""

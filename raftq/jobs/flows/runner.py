@@ -35,7 +35,6 @@ from raftq.calls.flows.state import (
     FailedMember,
     Reported,
     Retried,
-    Succeeded,
     Unrecorded,
     Waiting,
 )
@@ -45,12 +44,11 @@ from raftq.client.consuming.settle import sendable
 from raftq.client.results import MessageStatus
 from raftq.client.waiting import MessageWaits
 from raftq.endings import REJECTED
-from raftq.errors import AccessDenied, Conflict, MessageTooLarge, QueueFull, RaftqError
+from raftq.errors import AccessDenied, Conflict, QueueFull, RaftqError
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.flows.endings import (
     NO_RECORD,
-    any_success,
     describe_failures,
     ending_of,
     needs_records,
@@ -60,9 +58,8 @@ from raftq.jobs.flows.leases import FlowLease, Requeue
 from raftq.jobs.flows.queues import unencrypted
 from raftq.jobs.flows.records import StepRecords
 from raftq.jobs.flows.sending import CannotSend, FlowCalls, SentPart, TargetQueues, Unsent
-from raftq.jobs.on_failure import call_bytes_max
+from raftq.jobs.flows.successes import READS_AT_ONCE, append_successes, record_unplaced_successes
 from raftq.jobs.outcomes import UNFINISHED, JobOutcome, decode_outcome, without_shape
-from raftq.limits import MIB
 from raftq.task_groups import together
 from raftq.worker.logs import describe, escape, log
 
@@ -78,8 +75,6 @@ _OUTCOME_SECONDS: Final = Backoff(first=0.02, limit=5.0)
 _LOOK_SECONDS_MAX: Final = 3_600.0
 _LOOKS_PER_RETENTION: Final = 4
 
-_READS_AT_ONCE: Final = 256
-_APPEND_BYTES: Final = 1 * MIB
 _FAILED_MAX: Final = 20
 
 
@@ -180,9 +175,7 @@ class FlowRunner:
         await self._journal.read()
         # `death` is the record of the flow's failure.
         if self._journal.state.death is None and (members := self.members()):
-            first = members[0].number
-            steps = enumerate(self._plan.steps)
-            await self._record_ended(next(step for step, own in steps if first in own))
+            await self._record_ended(self._plan.step_of(members[0].number))
 
     async def _pause(self, pauses: Iterator[float], *, full_queues: Sequence[str] = ()) -> None:
         # The worker may take other flows meanwhile.
@@ -251,7 +244,9 @@ class FlowRunner:
             queue = journal.application.prefix + self._plan.encrypted_queues[0]
             raise _FlowFailed(str(unencrypted(journal.log.name, queue)))
         if journal.state.retries:
-            await self._record_earlier_successes(step, journal.state.unsent(members))
+            # A retry must not repeat a call that has succeeded where the journal could not see it.
+            unsent = journal.state.unsent(members)
+            await record_unplaced_successes(journal, self._plan, self._services.results, unsent)
         # An intent is the record of a send that has begun, and whose outcome is not recorded.
         elif journal.state.intent is None and len(journal.state.unsent(members)) == len(members):
             await self._records.begin(self._plan.calls[members.start : members.stop])
@@ -305,15 +300,6 @@ class FlowRunner:
             raise CannotSend(problem)
         raise Requeue(_LEFT_SECONDS.after(blocked_seconds * _BLOCKED_SHARE), problem)
 
-    async def _record_earlier_successes(self, step: int, members: Sequence[int]) -> None:
-        """Keep a retry from repeating a call that has succeeded where the journal could not see it."""
-        for start in range(0, len(members), _READS_AT_ONCE):
-            part = members[start : start + _READS_AT_ONCE]
-            calls = [self._plan.calls[member].call for member in part]
-            records = await together(self._services.results.read(call.id or "") for call in calls)
-            found = zip(part, map(any_success, calls, records), strict=True)
-            await self._record(step, {member: each for member, each in found if each is not None})
-
     async def _check_step(self, step: int) -> None:
         """Record the successes so far, and wait for more. Raises: _FlowFailed once only failures are left."""
         rest = await self._record_ended(step)
@@ -339,8 +325,8 @@ class FlowRunner:
         ended = [each for each in members if statuses[each.number].state not in UNFINISHED]
         if ended:
             await self._records.catch_up()
-        for start in range(0, len(ended), _READS_AT_ONCE):
-            part = ended[start : start + _READS_AT_ONCE]
+        for start in range(0, len(ended), READS_AT_ONCE):
+            part = ended[start : start + READS_AT_ONCE]
             outcomes = {}
             for member, ending in zip(part, await self._endings(part, statuses), strict=True):
                 if isinstance(ending, FailedMember):
@@ -352,7 +338,8 @@ class FlowRunner:
                     continue
                 if statuses[member.number].state == "acked":
                     rest.acknowledged.append(member.number)
-            await self._record(step, outcomes)
+            await append_successes(self._journal, step, outcomes)
+            self._last_result = outcomes.get(len(self._plan.calls) - 1, self._last_result)
         self._checked_at = asked_at
         return rest
 
@@ -384,27 +371,6 @@ class FlowRunner:
             ending_of(str(ids[number]), planned.call, statuses[number], records.get(number, []))
             for number, planned, *_ in members
         ]
-
-    async def _record(self, step: int, outcomes: Mapping[int, JobOutcome]) -> None:
-        """Append successes with their results, in parts that fit one append."""
-        parts: list[dict[int, bytes]] = []
-        bytes_left = 0
-        size_max = call_bytes_max(self._journal.log.config)
-        for member, outcome in outcomes.items():
-            result = outcome.encode()
-            if len(result) > size_max:
-                error = MessageTooLarge("it exceeds the max_message_bytes of the journal of flows")
-                result = outcome.encode_short(error)
-            if len(result) > bytes_left:
-                parts.append({})
-                bytes_left = _APPEND_BYTES
-            parts[-1][member] = result
-            bytes_left -= len(result)
-        for part in parts:
-            await self._journal.append_results(
-                Succeeded(members=list(part)), step=step, results=part
-            )
-        self._last_result = outcomes.get(len(self._plan.calls) - 1, self._last_result)
 
     async def _wait_for_some(self, unfinished: Sequence[FlowMember]) -> None:
         if not await self._wait_for_middle(unfinished, self._services.look_seconds):
