@@ -13,7 +13,7 @@ from support.waiting import until_async
 
 from raftq.calls.finding import JobFinder
 from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.state import Intent, Sent
+from raftq.calls.flows.state import Aborted, Intent, Sent
 from raftq.calls.format import decode
 from raftq.calls.ids import JobId
 from raftq.calls.job_actions import RetryOrCancel
@@ -459,3 +459,24 @@ def test_a_burst_worker_stays_for_a_flow_whose_full_queue_has_drained(monkeypatc
         world.run(1)
         assert len(scenario.run(scenario.stored())) == 1
         assert has_work()
+
+
+@pytest.mark.parametrize("options", [{"max_messages": 3}, {"dedup_window": 2}], ids=str)
+@pytest.mark.parametrize("caller_dies", [False, True])
+def test_an_abort_stops_calls_that_cannot_be_resent(options, caller_dies, monkeypatch):
+    with simulated(12, monkeypatch, **options) as (world, scenario):
+        stops = stop_at(monkeypatch, Sent, is_after=False)
+        job = scenario.run(scenario.start_flow(0, [3, 1], delay=600))
+        scenario.start_worker("w1")
+        world.until(lambda: stops, 60)
+        scenario.workers["w1"].kill()
+        world.run(2)
+        if caller_dies:
+            journal = scenario.run(FlowJournal.open(scenario.client, JobId.parse(job.id)))
+            scenario.run(journal.append(Aborted()))
+        else:
+            scenario.run(job.abort(0))
+            assert scenario.run(scenario.client.describe_queue("default")).depth == 0
+        scenario.start_worker("w1")
+        assert scenario.run(job.wait(20)).status.reason == "cancelled"
+        assert scenario.run(scenario.client.describe_queue("default")).depth == 0

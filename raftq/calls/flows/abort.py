@@ -6,6 +6,8 @@ Rules:
 1. The journal gets the abort first. From then on no step begins, and a worker finishes the abort even
    if the process that requested it dies.
 2. The plan is cancelled last, and only once every member is known. Without it, nobody would stop the others.
+3. Members whose send is not recorded are searched for in their queues, or they could start. A worker finds them
+   by a resend too, but that needs space in the queue, and is impossible after half the dedup window.
 
 The flow's worker needs no signal. It waits for a member, and so wakes when that member has stopped.
 """
@@ -17,7 +19,7 @@ from typing import Final
 from raftq.backoff import Backoff
 from raftq.calls.aborts import AbortState, abort, abort_log
 from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.members import FlowMember, by_queue, members_of, statuses_of
+from raftq.calls.flows.members import FlowMember, by_queue, find_in_doubt, members_of, statuses_of
 from raftq.calls.flows.plan import FlowPlan
 from raftq.calls.flows.state import Aborted
 from raftq.calls.job_logs import JobRef
@@ -45,6 +47,7 @@ async def abort_flow(
         except Conflict:
             await journal.read()
     await stop_members(journal, plan)
+    await stop_members_in_doubt(journal, plan)
     state = await _try_to_cancel(journal, plan, receipt)
     pauses = _LOOK_SECONDS.pauses()
     with suppress(TimeoutError):
@@ -76,9 +79,18 @@ async def _try_to_cancel(journal: FlowJournal, plan: FlowPlan, receipt: Receipt)
 
 async def stop_members(journal: FlowJournal, plan: FlowPlan) -> None:
     """Cancel the waiting members, and request the abort of the running ones. Raises: RaftqError."""
-    client = journal.client
     # `placed` has the receipts of the members that are sent, and have not succeeded.
     members = members_of(plan, journal.state.placed, journal.application.prefix)
+    await _stop(journal, members)
+
+
+async def stop_members_in_doubt(journal: FlowJournal, plan: FlowPlan) -> None:
+    """Stop the members whose send is not recorded, as far as they can be found (rule 3). Raises: RaftqError."""
+    await _stop(journal, await find_in_doubt(journal, plan))
+
+
+async def _stop(journal: FlowJournal, members: list[FlowMember]) -> None:
+    client = journal.client
     before = await statuses_of(client, members)
     unfinished = [member for member in members if before[member.number].state in UNFINISHED]
     # A member that has been delivered needs an abort record, because an attempt may still be running.

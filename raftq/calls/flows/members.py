@@ -3,16 +3,23 @@
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from raftq.calls.flows.journal import FlowJournal
 from raftq.calls.flows.plan import FlowPlan, PlannedCall
+from raftq.calls.flows.state import OpenIntent
 from raftq.calls.ids import JobId
+from raftq.calls.reading import call_in
 from raftq.calls.seen import MessageLocation
 from raftq.client.administration.message_status import UNKNOWN
 from raftq.client.client import BaseClient
+from raftq.client.message_walk import MessageWalker
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus
 from raftq.errors import AccessDenied, QueueNotFound
+
+_SEND_SECONDS: Final = 120.0
+"""Calls are looked for within this time of their intent. It allows for a slow send, and for the nodes' clocks."""
 
 
 class FlowMember(NamedTuple):
@@ -79,3 +86,44 @@ async def statuses_of(
         for member, status in zip(own, found, strict=True):
             statuses[member.number] = status
     return statuses
+
+
+async def find_in_doubt(journal: FlowJournal, plan: FlowPlan) -> list[FlowMember]:
+    """Search the queues for unfinished members whose send is not recorded. Raises: RaftqError.
+
+    It skips the queues that the user cannot read or change, so only a resend is sure to find all.
+    """
+    intent = journal.state.intent
+    if intent is None:
+        return []
+    prefix = journal.application.prefix
+    wanted: dict[str, dict[str | None, int]] = defaultdict(dict)
+    for number in journal.state.in_doubt:
+        planned = plan.calls[number]
+        wanted[prefix + planned.queue][planned.call.id] = number
+    user = await journal.client.whoami()  # A refused request would fill the audit trail.
+    receipts: dict[int, Receipt] = {}
+    for queue, numbers in wanted.items():
+        if user.may("send", queue) and user.may("receive", queue):
+            with suppress(AccessDenied, QueueNotFound):
+                messages = await MessageWalker.open(journal.client, queue)
+                receipts |= await _search_queue(messages, numbers, intent)
+    return members_of(plan, receipts, prefix)
+
+
+async def _search_queue(
+    messages: MessageWalker, numbers: Mapping[str | None, int], intent: OpenIntent
+) -> dict[int, Receipt]:
+    """Return the receipts of the unfinished calls. `numbers` maps their ids to their members."""
+    receipts = {}
+    for partition in range(messages.partitions):
+        since = await messages.retained(partition, since=intent.first_at - _SEND_SECONDS)
+        later = await messages.retained(partition, since=intent.last_at + _SEND_SECONDS)
+        offsets = range(since.start, later.start)
+        pages = messages.walk(partition, offsets, tried=None, keeps=lambda row: row.state != "dead")
+        async for page in pages:
+            for found in page.found:
+                call = call_in(found.message.body)
+                if call is not None and call.id in numbers:
+                    receipts[numbers[call.id]] = found.receipt
+    return receipts

@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from raftq.backoff import Backoff
-from raftq.calls.flows.abort import stop_members
+from raftq.calls.flows.abort import stop_members, stop_members_in_doubt
 from raftq.calls.flows.journal import FlowJournal, now, read_results
 from raftq.calls.flows.members import FlowMember, members_of, statuses_of
 from raftq.calls.flows.plan import FLOW_TASK, FlowPlan
@@ -432,7 +432,9 @@ class FlowRunner:
 
     async def _end_aborted(self, step: int, members: range) -> None:
         journal = self._journal
-        with suppress(CannotSend):  # Nobody can learn where those calls are.
+        with suppress(AccessDenied):  # `_stop_members` warns of that after the resend.
+            await stop_members_in_doubt(journal, self._plan)
+        with suppress(CannotSend):  # Only that search could find those calls.
             while journal.state.intent is not None:
                 await self._send_with_retries(partial(self._locate_part, step, members))
         await self._stop_members()
