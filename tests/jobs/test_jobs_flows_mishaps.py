@@ -215,7 +215,7 @@ def test_a_flow_waits_idly_for_a_full_queue(create, cluster, prefix):
     waiting, aborted = album.start(1, blocked), album.start(1, blocked)
     jobs.worker("default", burst=True).run()
     problem = f"QueueFull: the queue '{prefix}full' is full"
-    assert with_journal(cluster, waiting) == FlowState(problem=problem)
+    assert with_journal(cluster, waiting) == FlowState(problem=problem, has_first_delivery=True)
     with working(jobs, "default"):
         until(lambda: aborted.status().state == "in_flight")
         assert aborted.abort(timeout=60)
@@ -344,3 +344,22 @@ def test_a_retry_is_recorded_after_a_concurrent_success(jobs, cluster, monkeypat
     retry(cluster, job)
     state = with_journal(cluster, job)
     assert (state.retries, state.succeeded) == (1, {0})
+
+
+def test_an_old_flow_that_has_only_waited_goes_on_in_a_new_journal(
+    create, cluster, client, prefix, monkeypatch
+):
+    """A restore or a promotion also gives the journal another id than the plan has."""
+    jobs = create(queues={"full": {"max_messages": 1}})
+    album = Album(jobs)
+    blocked = album.resize.using(queue="full")
+    blocked.enqueue(7)
+    job = album.start(1, blocked)
+    journal = client.get_queue(prefix + "raftq-journal")
+    client.delete_queue(journal.name, force=True)
+    client.create_queue(journal.name, **journal.options)
+    with working(jobs, "default"):
+        until(lambda: with_journal(cluster, job).problem)
+    monkeypatch.setattr("raftq.jobs.flows.sending.now", lambda _: time.time() + 2 * 86_400)
+    with working(jobs, "default", "full"):
+        assert job.result(60) == [0]

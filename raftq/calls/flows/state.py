@@ -99,12 +99,14 @@ class Blocked(_BaseRecord, frozen=True, kw_only=True):
     """Records that a worker could not send the present step, and has left the flow to other workers."""
 
     problem: str
+    is_first_delivery: bool = False
 
 
 class Waiting(_BaseRecord, frozen=True, kw_only=True):
     """Records that a worker could send the flow's next calls, but that their queue is full."""
 
     problem: str
+    is_first_delivery: bool = False
 
 
 class Unrecorded(_BaseRecord, frozen=True, kw_only=True):
@@ -165,6 +167,8 @@ class FlowState:
     problem: str = ""
     """Why the present step is not sent."""
     blocked_since: float | None = None
+    has_first_delivery: bool = False
+    """Whether the flow's first delivery has recorded a wait here. No earlier journal can have had a send then."""
     death: Died | None = None
     succeeded_at_death: int = 0
     """How many members had succeeded by then. The rest of the failed step may have succeeded since."""
@@ -191,9 +195,11 @@ class FlowState:
                 for member in record.members:
                     self.placed.pop(member, None)
             case Blocked():
+                self.has_first_delivery |= record.is_first_delivery
                 self.problem = record.problem
                 self.blocked_since = self.blocked_since or at
             case Waiting():
+                self.has_first_delivery |= record.is_first_delivery
                 self.problem = record.problem
                 self.blocked_since = None
             case Unrecorded():
@@ -228,8 +234,9 @@ class FlowState:
 
     @property
     def is_blank(self) -> bool:
-        """Whether the journal knows of no send, and of no retry."""
-        return not (self.intent or self.placed or self.succeeded or self.retries)
+        """Whether the journal knows of no send, no retry, and no wait of the first delivery."""
+        has_send = self.intent or self.placed or self.succeeded
+        return not (has_send or self.retries or self.has_first_delivery)
 
     @property
     def in_doubt(self) -> list[int]:

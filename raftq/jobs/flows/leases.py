@@ -47,6 +47,7 @@ class FlowLease:
 
     def __init__(self, leases: "FlowLeases", message: BaseMessage, confirmed_at: float) -> None:
         self.message = message
+        self.is_first_delivery = message.delivery_count <= 1
         self.confirmed_at = confirmed_at
         self.awaited: FlowMember | None = None
         self.full_queues: Sequence[str] = ()

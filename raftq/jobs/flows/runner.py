@@ -285,7 +285,8 @@ class FlowRunner:
                 if not unsent.error.retriable:
                     await self._leave_to_others(str(unsent))
                 if isinstance(unsent.error, QueueFull) and journal.state.problem != str(unsent):
-                    await journal.append(Waiting(problem=str(unsent)))
+                    is_first = self._lease.is_first_delivery
+                    await journal.append(Waiting(problem=str(unsent), is_first_delivery=is_first))
                 await self._pause(pauses, full_queues=unsent.full_queues)
             if await journal.is_outdated():  # It may have an abort.
                 raise _RereadJournal
@@ -293,7 +294,8 @@ class FlowRunner:
     async def _leave_to_others(self, problem: str) -> None:
         journal = self._journal
         if journal.state.blocked_since is None:
-            await journal.append(Blocked(problem=problem))
+            is_first = self._lease.is_first_delivery
+            await journal.append(Blocked(problem=problem, is_first_delivery=is_first))
         assert journal.state.blocked_since is not None
         blocked_seconds = now(self._client) - journal.state.blocked_since
         if blocked_seconds >= self._services.unknown_task_timeout:

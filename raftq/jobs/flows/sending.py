@@ -63,8 +63,8 @@ _IN_DOUBT: Final = (
     "A retry sends those without a stored success again"
 )
 _JOURNAL_LOST: Final = (
-    "the journal was deleted, so the flow's calls may have been sent, and their queues would no "
-    "longer drop duplicates. A retry sends those without a stored success again"
+    "the journal was deleted or replaced, so the flow's calls may have been sent, and their queues "
+    "would no longer drop duplicates. A retry sends those without a stored success again"
 )
 
 
@@ -264,8 +264,7 @@ class FlowCalls:
     def _may_have_lost_records(self) -> bool:
         """Return whether an earlier delivery may have written to a journal that is gone."""
         is_replaced = self._plan.journal_id not in {None, self._journal.log.id}
-        is_redelivery = self._lease.message.delivery_count > 1
-        return is_replaced and is_redelivery and self._journal.state.is_blank
+        return is_replaced and not self._lease.is_first_delivery and self._journal.state.is_blank
 
     def _age(self) -> float:
         return now(self._journal.client) - self._lease.message.timestamp
