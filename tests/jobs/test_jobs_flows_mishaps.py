@@ -363,3 +363,12 @@ def test_an_old_flow_that_has_only_waited_goes_on_in_a_new_journal(
     monkeypatch.setattr("raftq.jobs.flows.sending.now", lambda _: time.time() + 2 * 86_400)
     with working(jobs, "default", "full"):
         assert job.result(60) == [0]
+
+
+def test_a_burst_worker_does_not_wait_for_a_missing_outcome(jobs, cluster, client, prefix):
+    job = Album(jobs, queue="photos").start(1)
+    with working(jobs, "default"):
+        client.ack(client.receive(prefix + "photos", wait=20))
+        until(lambda: with_journal(cluster, job).unrecorded_since)
+    asyncio.run(asyncio.wait_for(jobs.worker(burst=True).serve(), 30))
+    assert with_journal(cluster, job).death is None

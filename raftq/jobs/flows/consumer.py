@@ -46,7 +46,7 @@ from raftq.jobs.flows.queues import provide_journal
 from raftq.jobs.flows.runner import FlowRunner, RunnerServices, left_to_others
 from raftq.jobs.flows.sending import TargetQueues
 from raftq.jobs.flows.successes import DeadFlows
-from raftq.jobs.outcomes import UNFINISHED
+from raftq.jobs.outcomes import UNFINISHED, latest_outcome
 from raftq.queue_options import DEFAULTS
 from raftq.task_groups import at_most, cancel_all
 from raftq.worker.logs import describe, escape, log
@@ -272,6 +272,11 @@ class FlowConsumer:
                 receipts = [member.receipt for member in members]
                 statuses = await self._client.message_status(queue, receipts)
                 if any(status.state not in UNFINISHED for status in statuses):
+                    return True
+        for member in self._leases.unrecorded():
+            with suppress(AccessDenied):
+                records = await self._results.read(member.id.token)
+                if latest_outcome(records, str(member.id), member.id.token) is not None:
                     return True
         for queue in self._leases.full_queues():
             with suppress(AccessDenied, QueueNotFound):

@@ -50,6 +50,8 @@ class FlowLease:
         self.is_first_delivery = message.delivery_count <= 1
         self.confirmed_at = confirmed_at
         self.awaited: FlowMember | None = None
+        self.unrecorded: FlowMember | None = None
+        """The acknowledged member for whose outcome the flow waits."""
         self.full_queues: Sequence[str] = ()
         """The queues in which the flow waits for space."""
         self.task: asyncio.Task[None] | None = None
@@ -64,16 +66,22 @@ class FlowLease:
 
     @contextmanager
     def idle(
-        self, awaited: FlowMember | None = None, *, full_queues: Sequence[str] = ()
+        self,
+        awaited: FlowMember | None = None,
+        *,
+        unrecorded: FlowMember | None = None,
+        full_queues: Sequence[str] = (),
     ) -> Iterator[None]:
         """Count the flow as idle, so that others can be received. Raises: Requeue if the worker is full."""
         self._leases.begin_wait()
         self.awaited = awaited
+        self.unrecorded = unrecorded
         self.full_queues = full_queues
         try:
             yield
         finally:
             self.awaited = None
+            self.unrecorded = None
             self.full_queues = ()
             self._leases.end_wait()
 
@@ -102,6 +110,9 @@ class FlowLeases:
 
     def awaited(self) -> list[FlowMember]:
         return [lease.awaited for lease in self._in_flight if lease.awaited is not None]
+
+    def unrecorded(self) -> list[FlowMember]:
+        return [lease.unrecorded for lease in self._in_flight if lease.unrecorded is not None]
 
     def full_queues(self) -> list[str]:
         return sorted({queue for lease in self._in_flight for queue in lease.full_queues})

@@ -356,7 +356,7 @@ class FlowRunner:
         assert journal.state.unrecorded_since is not None
         waited = now(self._client) - journal.state.unrecorded_since
         if waited < self._services.unknown_task_timeout:
-            with self._lease.idle(member):
+            with self._lease.idle(unrecorded=member):
                 await asyncio.sleep(_OUTCOME_SECONDS.after(waited / 4))
             raise _RereadJournal
 
