@@ -81,16 +81,20 @@ def _shapes_in_id(call: Call, task: TaskDefinition) -> list[Shape]:
 
 def _defaults_in_id(call: Call, task: TaskDefinition) -> set[str]:
     """Return the parameters in the task's `dedup_id` that the call leaves to a default with a numbered member."""
-    args = [None] * len(call.args)
-    kwargs = dict.fromkeys(call.kwargs)
     try:
-        names = _parameters_in_id(task)
-        candidates = candidate_values(task.function, names, args, kwargs, takes_context=False)
-        return {
-            name for values in candidates for name in values if _has_numbered_member(values[name])
-        }
+        defaults = _used_defaults(call, task)
+        return {name for name, value in defaults.items() if _has_numbered_member(value)}
     except (TypeError, ValueError, AttributeError, RecursionError):  # A default can be any object.
         return set()
+
+
+def _used_defaults(call: Call, task: TaskDefinition) -> dict[str, Any]:
+    """Return the defaults other than None that may be in the call's id. Raises: TypeError, ValueError."""
+    args = [None] * len(call.args)
+    kwargs = dict.fromkeys(call.kwargs)
+    names = _parameters_in_id(task)
+    candidates = candidate_values(task.function, names, args, kwargs, takes_context=False)
+    return {name: value for each in candidates for name, value in each.items() if value is not None}
 
 
 @lru_cache(1024)
@@ -224,10 +228,28 @@ def _is_false_duplicate(
     # JSON can change an id, as of a tuple, and a function may use the time. So both ids are made anew.
     with suppress(Exception):  # An id's function is the application's code.
         later = tasks.read(decode(encode(call)))
-        return task.dedup_id(earlier.args, earlier.kwargs) != task.dedup_id(
-            later.args, later.kwargs
-        )
+        if task.dedup_id(earlier.args, earlier.kwargs) == task.dedup_id(later.args, later.kwargs):
+            return False
+        return _differ_with_defaults(earlier, later, task, tasks)
     return is_renumbered
+
+
+def _differ_with_defaults(
+    earlier: Call, later: Call, task: TaskDefinition, tasks: TaskRegistry
+) -> bool:
+    """Whether the ids still differ once a default has been through JSON, like the other call's argument."""
+
+    def id_of(call: Call, other: Call) -> str | None:
+        defaults = _used_defaults(call, task)
+        for name in _used_defaults(other, task):
+            defaults.pop(name, None)
+        explicit = Call(task=call.task, args=call.args, kwargs=call.kwargs | defaults)
+        read = tasks.read(decode(encode(task.written(explicit, None))))
+        return task.dedup_id(read.args, read.kwargs)
+
+    with suppress(Exception):  # A default may be unfit for sending, or for passing by name.
+        return id_of(earlier, later) != id_of(later, earlier)
+    return True
 
 
 def with_next_id(outgoing: OutgoingCall) -> OutgoingCall:

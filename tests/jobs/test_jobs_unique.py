@@ -3,6 +3,7 @@
 import enum
 import random
 import time
+from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import make_dataclass
 from typing import NamedTuple
@@ -199,6 +200,17 @@ def with_default(jobs, default, dedup_id):
 def test_a_call_that_spells_out_its_default_is_a_duplicate_although_json_changes_it(jobs):
     task = with_default(jobs, OldAction.REMIND, "{user}-{action}")
     assert task.enqueue((7, 8)).id == task.enqueue((7, 8), OldAction.REMIND).id
+
+
+@pytest.mark.parametrize("annotation", [Sequence[OldAction], tuple])
+def test_a_call_is_a_duplicate_although_json_changes_the_default_itself(jobs, annotation):
+    usual = (OldAction.REMIND,)
+
+    @jobs.task(name="act", dedup_id="{user}-{actions}")
+    def act(user, actions: annotation = usual): ...
+
+    assert act.enqueue(7).id == act.enqueue(7, usual).id
+    assert act.enqueue(8, usual).id == act.enqueue(8).id
 
 
 @pytest.mark.parametrize("is_batch", [False, True])
