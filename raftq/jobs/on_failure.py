@@ -28,7 +28,7 @@ from raftq.client.encryption import OVERHEAD_BYTES
 from raftq.client.message import BaseMessage
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
-from raftq.jobs.core.arguments import misfit_before_call
+from raftq.jobs.core.arguments import misfit_before_call, misfit_of_order
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues
 from raftq.jobs.core.startup import through_outage
 from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry
@@ -133,6 +133,9 @@ def failure_call(on_failure: OnFailure, call: Call, tasks: TaskRegistry) -> Outg
         failed_job=None,
         flow=None,
     )
+    # `on_failure` may have an order of its own, so it is checked only if the failed task's has changed.
+    failed = tasks.get(call.task)
+    is_reordered = failed is not None and misfit_of_order(failed, call) is not None
     return OutgoingCall(
         queue_name=on_failure.queue_name,
         call=copy,
@@ -141,7 +144,7 @@ def failure_call(on_failure: OnFailure, call: Call, tasks: TaskRegistry) -> Outg
         may_get_own_key=True,  # A queue that is ordered by key gives it a unique one.
         dedup_id=None,
         acks="quorum",
-        argument_names=tuple(argument_names(call)),  # Its parameters may have been reordered too.
+        argument_names=tuple(argument_names(call)) if is_reordered else (),
     )
 
 

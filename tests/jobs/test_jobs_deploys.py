@@ -131,6 +131,24 @@ def test_a_job_does_not_run_with_swapped_arguments_or_absorb_a_call(create):
     assert "for 'payer' would reach the parameter 'payee'" in stale.status().error
 
 
+def test_an_on_failure_whose_key_fails_may_have_its_own_order_of_parameters(jobs):
+    payers = []
+    regions = {"ada": "north"}
+
+    @jobs.task(name="refund", key=lambda payee, _payer: regions[payee])
+    def refund(payee, payer):
+        payers.append(payer)
+
+    @jobs.task(name="pay", delivery_limit=1, on_failure=refund)
+    def pay(payer, payee):
+        raise LookupError(payer)
+
+    pay.enqueue("ada", "bob")
+    regions.clear()
+    jobs.worker(burst=True).run()
+    assert payers == ["bob"]
+
+
 def test_a_job_runs_if_its_renamed_parameter_stays_as_an_alias(create):
     declare(create()).enqueue("acme")
     jobs = create()
