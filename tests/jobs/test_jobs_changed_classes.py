@@ -299,6 +299,13 @@ def test_a_remote_union_of_enums_means_the_member_that_its_sender_has_checked():
     assert as_argument(unchecked, REMOTE, named(item=Color | New)).item is New.DELETE
 
 
+@pytest.mark.parametrize("number", [2, 2.0])
+def test_a_plain_number_in_a_remote_set_is_not_taken_for_an_unused_member(number):
+    for member in Level.LOW, Color.RED:
+        sent = {number, member}
+        assert as_argument(sent, REMOTE, set[float | Literal[member]]) == sent
+
+
 def test_a_remote_set_may_mix_flags_with_other_enums():
     rights = Flag("Rights", "READ WRITE")
     sent = {rights.WRITE, Old.DELETE}

@@ -85,13 +85,13 @@ def _annotation_of(values: Iterable[Any]) -> Any:
             by_class.setdefault(type(value), []).append(value)
     members = {cls: _annotation_of_instances(cls, each) for cls, each in by_class.items()}
     enums = [cls for cls in by_class if issubclass(cls, Enum)]
-    if len(enums) > 1:
+    if len(enums) > 1 or by_class.keys() & {int, float, bool}:
         members |= {cls: _annotation_of_members(cls, by_class[cls]) for cls in enums}
     return reduce(or_, members.values()) if members else Any
 
 
 def _annotation_of_members(cls: type[Enum], instances: list[Enum]) -> Any:
-    """Name the members in use, which tells them from the equal numbers of another enum in the same union."""
+    """Name the members in use, which tells them from plain numbers and from another enum in the same union."""
     return GenericAlias(cls, Observed(members=frozenset(instances)))
 
 
