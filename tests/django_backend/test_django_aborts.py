@@ -12,6 +12,7 @@ from raftq.calls.finding import JobFinder
 from raftq.contrib.django import declared
 from raftq.contrib.django.api import base
 from raftq.contrib.django.time_limits import call_within
+from raftq.embedded import Node
 from raftq.worker.control import JobControl
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
@@ -32,6 +33,12 @@ async def pause_function():
 
 async def double_function(number):
     return 2 * number
+
+
+async def abort(url, prefix, result_id):
+    async with raftq.AsyncClient(url) as tool:
+        story = await JobFinder(tool).by_call_id(result_id, f"{prefix}default")
+        return await abort_job(tool, story.seen, seconds=60)
 
 
 def test_an_abortable_task_passes_through_its_call_method(configured, monkeypatch):
@@ -66,20 +73,27 @@ def test_a_running_task_is_cancelled(configured, cluster, client, prefix, monkey
     monkeypatch.setattr(declared, "_validated", dict(declared._validated))
     sleep = base.task()(sleep_function)
 
-    async def abort(result_id):
-        async with raftq.AsyncClient(cluster.url) as tool:
-            story = await JobFinder(tool).by_call_id(result_id, f"{prefix}default")
-            return await abort_job(tool, story.seen, seconds=60)
-
     client.create_queue(f"{prefix}default")
     with configured(**options):
         result = sleep.enqueue()
         with working():
             assert calls.get(timeout=60) == "started"
-            assert asyncio.run(abort(result.id)) == "cancelled"
+            assert asyncio.run(abort(cluster.url, prefix, result.id)) == "cancelled"
             assert calls.get_nowait() == "cancelled"
         client.create_queue(f"{prefix}default")  # The worker has left its options alone.
         if options:
             result.refresh()
             assert result.status == "FAILED"
             assert "cancelled" in result.errors[-1].traceback
+
+
+def test_a_running_task_of_a_federation_is_cancelled(configured, prefix, monkeypatch, tmp_path):
+    monkeypatch.setattr(declared, "_validated", dict(declared._validated))
+    sleep = base.task()(sleep_function)
+    with Node(data=tmp_path) as node, raftq.FederatedClient(node.url) as federation:
+        federation.add_cluster("east", node.url)
+        with configured(["default"], url=node.url, federation=True), working():
+            result = sleep.enqueue()
+            assert calls.get(timeout=60) == "started"
+            assert asyncio.run(abort(node.url, prefix, result.id)) == "cancelled"
+            assert calls.get_nowait() == "cancelled"
