@@ -111,3 +111,18 @@ def test_an_abort_works_after(event):
         assert len(jobs) == 1
 
     simulate(scenario, members="ab")
+
+
+def test_an_abort_works_in_a_cluster_that_was_down_when_the_worker_started():
+    async def scenario(world, client):
+        await client.create_queue(QUEUE, clusters=["a", "b"])
+        await enqueue(world, "b", "one")
+        world.power_loss("b")
+        async with working(world) as jobs:
+            await asyncio.sleep(20)
+            world.start("b")
+            await until(lambda: jobs)
+            await asyncio.sleep(2)
+            assert await abort(world, "b", "one") == "cancelled"
+
+    simulate(scenario, members="ab")

@@ -46,19 +46,22 @@ class FederatedMonitor:
 
     async def run(self, on_abort: Callable[[], None]) -> None:
         """Start and stop the clusters' monitors as the queues move."""
-        tasks: dict[MemberClient, asyncio.Task[None]] = {}
+        tasks: dict[MemberClient, list[asyncio.Task[None]]] = {}
         async with asyncio.TaskGroup() as group:
             while True:
                 queues_by_member = await self._locate_queues()
                 for member in [each for each in tasks if each not in queues_by_member]:
-                    tasks.pop(member).cancel()
+                    for task in tasks.pop(member):
+                        task.cancel()
                     del self._monitors[member]
                 for member, queues in queues_by_member.items():
                     if member not in tasks:
                         monitor = ApplicationMonitor(member, self._settings, self._queue_names)
                         self._monitors[member] = monitor
-                        tasks[member] = group.create_task(monitor.run(on_abort))
-                        group.create_task(show_prefix(member, self._settings, queues))
+                        tasks[member] = [
+                            group.create_task(monitor.run(on_abort)),
+                            group.create_task(show_prefix(member, self._settings, queues)),
+                        ]
                 self._has_started.set()
                 await asyncio.sleep(_FOLLOW_SECONDS)
 

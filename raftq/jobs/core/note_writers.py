@@ -74,6 +74,7 @@ _FAILURES_MAX: Final = 1_000
 """The most failures in one message. Of more between two writes, only the newest are recorded."""
 _FAILURE_PAUSE_SECONDS: Final = 0.25
 _TICK_PAUSE_SECONDS: Final = 10.0
+_PREFIX_PAUSE_SECONDS: Final = 1.0
 _CLOSE_SECONDS: Final = 2.0
 _START_SECONDS: Final = 5.0
 
@@ -164,13 +165,15 @@ class _NoteLog:
         """Create the log if no label and no other log tells tools the application's prefix.
 
         They would otherwise write an abort to a log that no worker reads. Adding a label instead
-        would make the `create_queue` of another program fail.
+        would make the `create_queue` of another program fail. It retries through an outage.
         """
-        with self.ignoring_errors(), suppress(TimeoutError):
-            async with asyncio.timeout(_START_SECONDS):
+        while not self.is_refused:
+            with self.ignoring_errors():
                 is_needed = not await self._is_prefix_known()
                 if is_needed and await is_granted(self._client, "manage", self.name):
                     await self.provide()
+                return
+            await asyncio.sleep(_PREFIX_PAUSE_SECONDS)
 
     async def _is_prefix_known(self) -> bool:
         prefix = self._settings.queue_prefix
@@ -375,13 +378,19 @@ class NoteWriters:
         failures_log = _NoteLog(client, settings, FAILURES_LOG, consumed)
         schedules_log = _NoteLog(client, settings, SCHEDULES_LOG, used)
         self._logs = failures_log, schedules_log
-        self.show_prefix = failures_log.show_prefix
+        self._failures_log = failures_log
         self._failures = _FailureWriter(failures_log)
         self._schedules = _ScheduleWriter(client, schedules_log, schedules)
         self._tasks = [
             asyncio.create_task(self._failures.run()),
             asyncio.create_task(self._schedules.run()),
         ]
+
+    async def show_prefix(self) -> None:
+        """Let tools find the application's prefix. If that takes long, it goes on in the background."""
+        showing = asyncio.create_task(self._failures_log.show_prefix())
+        self._tasks.append(showing)
+        await asyncio.wait([showing], timeout=_START_SECONDS)
 
     def job_ended(self, message: BaseMessage, ending: JobEnding) -> None:
         if ending.failure and ending.location:
