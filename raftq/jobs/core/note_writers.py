@@ -106,17 +106,20 @@ class _NoteLog:
         try:
             yield
         except RaftqError as error:
-            self._checked_id = None
-            is_transient = error.retriable and not isinstance(error, Throttled)
-            if is_transient or isinstance(error, QueueNotFound):
-                return
-            if self._refused_at is None:
-                log.info(
-                    "`raftq job` and the dashboard will lack this worker's notes in %r: %s",
-                    self.name,
-                    escape(str(error)),
-                )
-            self._refused_at = time.monotonic()
+            self._note_error(error)
+
+    def _note_error(self, error: RaftqError) -> None:
+        self._checked_id = None
+        is_transient = error.retriable and not isinstance(error, Throttled)
+        if is_transient or isinstance(error, QueueNotFound):
+            return
+        if self._refused_at is None:
+            log.info(
+                "`raftq job` and the dashboard will lack this worker's notes in %r: %s",
+                self.name,
+                escape(str(error)),
+            )
+        self._refused_at = time.monotonic()
 
     async def check_grant(self) -> None:
         """Check the permission before sending: a denied request counts towards alerts. Raises: RaftqError."""
@@ -168,12 +171,15 @@ class _NoteLog:
         would make the `create_queue` of another program fail. It retries through an outage.
         """
         while not self.is_refused:
-            with self.ignoring_errors():
+            try:
                 is_needed = not await self._is_prefix_known()
                 if is_needed and await is_granted(self._client, "manage", self.name):
                     await self.provide()
                 return
-            await asyncio.sleep(_PREFIX_PAUSE_SECONDS)
+            except RaftqError as error:
+                self._note_error(error)
+            if not self.is_refused:
+                await asyncio.sleep(_PREFIX_PAUSE_SECONDS)
 
     async def _is_prefix_known(self) -> bool:
         prefix = self._settings.queue_prefix
