@@ -23,6 +23,7 @@ def tiny_run(*parts):
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
+@pytest.mark.soak
 def test_a_tiny_run_measures_members_and_waiting_flows():
     *cases, without, waiting, takeover = tiny_run("raftq", "waiting", "takeover")
     assert [row["case"] for row in cases] == ["fan-in", "chain", "batch"]

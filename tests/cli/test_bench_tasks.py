@@ -29,6 +29,7 @@ needs_postgres = pytest.mark.skipif(not find_postgres(), reason="needs PostgreSQ
 @needs_linux
 @needs_redis
 @needs_postgres
+@pytest.mark.soak
 def test_a_tiny_run_gives_every_figure():
     command = [sys.executable, "-m", "bench.jobs_worker", "--tasks=20", "--rounds=1", "--no-tuning"]
     done = subprocess.run(command, cwd=publish.ROOT, capture_output=True, text=True, check=False)

@@ -130,6 +130,7 @@ def test_bad_arguments_are_usage_errors(run, arguments):
 
 
 @pytest.mark.cluster
+@pytest.mark.soak
 def test_real_nodes_give_every_figure_with_and_without_users(run, monkeypatch):
     monkeypatch.setattr(Raftq, "until_balanced", lambda self: asyncio.sleep(0))
     result = run("bench", "queues", "--counts", 20, "--seconds", 0.2, "--json")

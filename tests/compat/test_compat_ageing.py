@@ -31,6 +31,7 @@ def packs(root, node, index):
     return any(int(path.name.split("-")[1]) <= index for path in root.glob(f"{node}/*/patch-*.log"))
 
 
+@pytest.mark.soak
 def test_packed_entries_go_and_old_messages_stay(tree_of, tmp_path):
     events = [str(number) for number in range(60)]
     with Nodes(tmp_path, 3, program=("-c", SMALL_FILES)) as nodes:

@@ -53,6 +53,7 @@ def as_user(url, name):
     return url.replace("//", f"//{name}:{PASSWORD}@")
 
 
+@pytest.mark.soak
 def test_filters_and_grants_wait_for_a_rolling_upgrade_and_serve_old_clients(tree_of, tmp_path):
     released = tree_of(SIXTH)
     with Nodes(tmp_path, 3) as nodes:
@@ -140,6 +141,7 @@ def with_tools(released, tmp_path):
 
 
 @pytest.mark.parametrize("opt_in", [add_filter, add_grant])
+@pytest.mark.soak
 def test_released_tools_work_until_an_opt_in_and_then_ask_for_an_upgrade(tree_of, tmp_path, opt_in):
     with with_tools(tree_of(SIXTH), tmp_path) as (client, failures):
         assert failures() == {}

@@ -47,6 +47,7 @@ def check_the_released_send_advanced(client, version):
     assert refused.value.versions == {b"k": found.version}
 
 
+@pytest.mark.soak
 def test_they_become_whole_and_expire_for_the_whole_queue(tree_of, tmp_path):
     keys = [b"%d" % number for number in range(60)]
     with Nodes(tmp_path, 3) as nodes:

@@ -20,7 +20,7 @@ def end_offsets(client, queue):
 
 
 @pytest.mark.cluster
-@pytest.mark.soak_cases("hot-key")
+@pytest.mark.soak
 @pytest.mark.parametrize("load", ["campaign", "hot-key"])
 def test_the_command_of_a_finding_predicts_real_workers(load, spark, tmp_path):
     calls = bench.LOADS[load]()
