@@ -71,7 +71,7 @@ def pytest_collection(session):
     config = session.config
     clean_start.reset(config)
     if config.getoption("run") in ("quick", "default"):
-        config.args = default_run.narrow(config.args)
+        default_run.narrow(config)
     gc.disable()
     try:
         return (yield)

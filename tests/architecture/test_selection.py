@@ -71,6 +71,9 @@ def test_every_line_of_the_list_selects_a_test():
     assert done.returncode == 0, done.stderr + done.stdout[-2000:]
     names = [entry.removeprefix(f"{ROOT}/") for entry in default_run.entries()]
     assert [name for name in names if name not in done.stdout] == []
+    for file in default_run.excluded_files():
+        assert file.exists()
+        assert f"/{file.name}::" not in done.stdout
 
 
 @pytest.mark.parametrize(
