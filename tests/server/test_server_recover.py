@@ -12,11 +12,13 @@ from raftq import AsyncClient
 from raftq.errors import InvalidArgument
 from raftq.host import identity as identities
 from raftq.metadata import MoveGroup, ReplicasPromoted
+from raftq.queue.commands.losses import LostRange
 from raftq.raft.entry import MEMBERSHIP, commands
 from raftq.server.controller import moves
 from raftq.server.controller.reconcile import Reconciler
-from raftq.server.replicas import manifest, recover
+from raftq.server.replicas import inspection, manifest, recover
 from raftq.server.replicas.inspection import inspect_all
+from raftq.server.replicas.losses import LostMessages
 from raftq.sim.environment.disk import SimulatedCrash
 from raftq.storage.group_log import GroupLog
 from raftq.storage.reader import entries_in, read_replica
@@ -418,6 +420,39 @@ def test_a_replica_that_a_cancelled_move_has_demoted_is_recovered(monkeypatch):
         for name in list(world.nodes):
             world.kill(name)
         offline = Offline(world, "n4")
+        assert recover.whole_node(offline.holdings()) == [0, 1]
+        offline.decide([0, 1])
+        world.start("n4")
+        world.client = AsyncClient("n4:70", outside=world.client_environment)
+        world.check_messages()
+
+
+@pytest.mark.parametrize(("level", "newer_votes"), [(7, False), (8, False), (8, True)])
+def test_a_learner_that_never_voted_is_recovered_if_it_is_complete(monkeypatch, level, newer_votes):
+    """A demoted replica looks the same once its log has been compacted."""
+    pursue = moves.pursue
+
+    def without_promoting_n4(group, goal):
+        promote = sorted(goal.promote)[-1:] if newer_votes else []
+        return pursue(group, goal._replace(promote=promote, relieve=()))
+
+    with Growing(groups=1, max_feature_level=level) as world:
+        world.fill().boot("n4")
+        world.boot("n5")
+        world.run(2)
+        monkeypatch.setattr(moves, "pursue", without_promoting_n4)
+        world.nodes["n1"].reconciler._report("move", MoveGroup(group=1, nodes=("n1", "n4", "n5")))
+        world.run(2)
+        assert "n4" not in world.voters()[1]
+        assert ("n5" in world.voters()[1]) == newer_votes
+        for name in list(world.nodes):
+            world.kill(name)
+        monkeypatch.undo()
+        offline = Offline(world, "n4")
+        with monkeypatch.context() as patch:
+            unfetched = LostMessages((LostRange(1, 0, 0, 1),), uses_kept_files=True)
+            patch.setattr(inspection, "_losses", lambda *_: unfetched)
+            assert recover.whole_node(offline.holdings()) == [0]
         assert recover.whole_node(offline.holdings()) == [0, 1]
         offline.decide([0, 1])
         world.start("n4")

@@ -63,12 +63,11 @@ class ReplicaReport(NamedTuple):
         return self.membership.is_voter(self.replica)
 
     @property
-    def is_demoted(self) -> bool:
-        """Whether it is a learner because a move, or its cancellation, has passed its vote on."""
+    def is_established(self) -> bool:
+        """Whether it is a member that has finished arriving. A learner may be the group's last copy."""
         if self.replica not in self.membership.learners:
-            return False
-        # Once the change is compacted away, the only sign is that a newer replica votes.
-        return self.was_voter or self.replica < max(self.membership.voters)
+            return self.is_voter
+        return self.was_voter or not (self.obstacle or self.losses.ranges)
 
 
 def groups_here(disk: Disk) -> list[GroupId]:
@@ -109,9 +108,7 @@ def inspect_all(
             is_sound = bool(report.losses.ranges) or (
                 report.condition == "ok" and not report.problems
             )
-            # A demoted replica still gets every entry, and may be the group's last copy.
-            is_established = report.is_voter or report.is_demoted
-            is_in_transit = (is_sound and not is_established) or not is_finished
+            is_in_transit = (is_sound and not report.is_established) or not is_finished
             report = report._replace(is_in_transit=is_in_transit)
         found.append(report)
     return found
