@@ -131,9 +131,12 @@ class ScenarioDriver:
     def transfer(self, old: str, new: str) -> None:
         """Transfer the leadership of every group that `old` leads to `new`."""
         self._record(f"hands over to {new}", old)
+        process = self.cluster.machine(old).process
+        assert process is not None, f"{old} is down"
         for replica in self.cluster.servers[old].host.groups.values():
             if replica.leading:
-                replica.transfer(new)
+                # Timers that are set outside the process would go on firing after its death.
+                process.call(replica.transfer, new)
 
     def block_inbound(self, node: str) -> None:
         """Block the links from all other nodes to this one."""

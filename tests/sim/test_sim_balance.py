@@ -112,3 +112,18 @@ def test_a_failure_just_then_loses_nothing(monkeypatch, seed):
     result = run_plan(seed, plan(seed, somebody_fails_just_then, seconds=14))
     assert result.violations == ()
     assert result.counters["acknowledged"] > 300
+
+
+def test_a_node_that_dies_during_a_transfer_does_nothing_more():
+    async def scenario(driver):
+        old = await driver.leader(1)
+        await driver.pause(0.5, 0.6)
+        replica = driver.cluster.replicas(1)[old]
+        driver.transfer(old, driver.others(old)[0])
+        driver.kill(old)
+        deadline = replica.deadline
+        await driver.pause(2.0, 2.0)
+        assert replica.deadline == deadline
+        driver.restart(old)
+
+    assert run_plan(1, plan(1, scenario, operations=20)).violations == ()
