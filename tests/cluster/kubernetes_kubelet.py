@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -16,8 +17,19 @@ from kubernetes_plane import image_of
 class Running:
     pod: dict
     is_ready: bool | None = None
+    failing_since: float | None = None
     hook: subprocess.Popen | None = None
     is_signalled: bool = False
+
+    def readiness_after(self, passes):
+        """A ready pod stays so until `failureThreshold` probes would have failed, as during an election."""
+        if passes:
+            self.failing_since = None
+            return True
+        self.failing_since = self.failing_since or time.monotonic()
+        probe = self.pod["spec"]["containers"][0]["readinessProbe"]
+        tolerated = (probe["failureThreshold"] - 1) * probe["periodSeconds"]
+        return bool(self.is_ready) and time.monotonic() - self.failing_since < tolerated
 
 
 class Kubelet:
@@ -95,7 +107,8 @@ class Kubelet:
     def _probe(self, name):
         running = self.running[name]
         with suppress(ProcessLookupError):
-            if (is_ready := self._engine.probe(name)[0]) != running.is_ready:
+            is_ready = running.readiness_after(self._engine.probe(name)[0])
+            if is_ready != running.is_ready:
                 address = self._engine.addresses[name]
                 self._namespace.report(running.pod, ready=is_ready, address=address)
                 running.is_ready = is_ready

@@ -64,7 +64,7 @@ class Scene:
         """No send fails, none is lost, and no node is stopped while another is out."""
         with sending(self.engine, sent := fill(self.engine)):
             yield
-        assert [stop for stop in self.kubelet.stops if stop[1]] == []
+        assert [stop for stop in self.kubelet.stops if stop[1]] == [], self.kubelet.stops
         receive(self.engine, sent)
 
 
