@@ -10,6 +10,7 @@ import random
 import pytest
 from sim_stopwatch import Stopwatch
 
+from raftq.host import Group
 from raftq.server.controller import leader_balance as balance
 from raftq.sim.deployment.cluster import draw_tuning
 from raftq.sim.run import SimPlan, run_plan
@@ -114,16 +115,21 @@ def test_a_failure_just_then_loses_nothing(monkeypatch, seed):
     assert result.counters["acknowledged"] > 300
 
 
-def test_a_node_that_dies_during_a_transfer_does_nothing_more():
+def test_a_node_that_dies_during_a_transfer_does_nothing_more(monkeypatch):
+    iterate = Group.iterate
+    iterated = set()
+    monkeypatch.setattr(Group, "iterate", lambda group: iterated.add(group) or iterate(group))
+
     async def scenario(driver):
+        await driver.pause(1.0, 1.1)
         old = await driver.leader(1)
-        await driver.pause(0.5, 0.6)
         replica = driver.cluster.replicas(1)[old]
         driver.transfer(old, driver.others(old)[0])
         driver.kill(old)
-        deadline = replica.deadline
+        iterated.clear()
         await driver.pause(2.0, 2.0)
-        assert replica.deadline == deadline
+        assert iterated
+        assert replica not in iterated
         driver.restart(old)
 
     assert run_plan(1, plan(1, scenario, operations=20)).violations == ()
