@@ -31,6 +31,7 @@ from raftq.federation.adopting import Adoption, adopt, find_conflicts
 from raftq.federation.clusters.health import (
     ClusterRow,
     FederationStatus,
+    ShardRow,
     least_utilized,
     probe_clusters,
     probe_shards,
@@ -47,7 +48,7 @@ from raftq.federation.moves.stalled import is_paused
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.sending import moving_error
 from raftq.placement.federation import NAME_PATTERN, ClusterRecord, Move, QueueRecord
-from raftq.task_groups import together
+from raftq.task_groups import cancel_all, together
 from raftq.wire import operations as ops
 
 
@@ -169,17 +170,15 @@ class FederationAdministration:
     async def status(self) -> FederationStatus:
         """Probe every cluster. Returns what `raftq federation status --json` prints."""
         registry = self._registry
-        names, queues, error = await registry.list_clusters(), [], None
-        clusters, shards = await asyncio.gather(
-            probe_clusters(registry, names), probe_shards(registry)
-        )
-        is_down = any(each["state"] in {"unreachable", "lost"} for each in shards)
+        names = await registry.list_clusters()
+        # In sequence, the probes and the listing could each take the whole timeout.
+        probing = asyncio.create_task(probe_clusters(registry, names))
         try:
-            queues = await registry.list_queues(seconds=ATTEMPT_SECONDS if is_down else 0)
-        except RaftqError as problem:
-            if not (is_down or (shards and isinstance(problem, Busy))):
-                raise
-            error = f"the queues cannot be listed: {problem}"
+            shards = await probe_shards(registry)
+            queues, error = await self._listed_queues(shards)
+            clusters = await probing
+        finally:
+            await cancel_all([probing])
         healthy = [each.name for each in clusters if each.healthy]
         return {
             "clusters": [cast("ClusterRow", asdict(each)) for each in clusters],
@@ -196,6 +195,16 @@ class FederationAdministration:
             "conflicts": await find_conflicts(registry, healthy, queues),
             "error": error,
         }
+
+    async def _listed_queues(self, shards: list[ShardRow]) -> tuple[list[QueueRecord], str | None]:
+        """Return the queues, or why a shard prevents that. Raises: RaftqError."""
+        is_down = any(each["state"] in {"unreachable", "lost"} for each in shards)
+        try:
+            return await self._registry.list_queues(seconds=ATTEMPT_SECONDS if is_down else 0), None
+        except RaftqError as problem:
+            if not (is_down or (shards and isinstance(problem, Busy))):
+                raise
+            return [], f"the queues cannot be listed: {problem}"
 
     async def _move_row(self, queue: QueueRecord) -> dict[str, str] | None:
         row: dict[str, str] | None = msgspec.to_builtins(queue.layout.move)

@@ -190,10 +190,11 @@ class MemberClient(ClusterClient):
         """Check that the cluster's metadata group has a quorum. Raises: RaftqError."""
         await _probe(self._router, seconds)
 
-    async def reach(self) -> None:
-        """Wait up to the timeout for the cluster. Raises: RaftqError, naming the cluster."""
+    async def reach(self, *, spent_seconds: float = 0) -> None:
+        """Wait for the cluster for the rest of the timeout. Raises: RaftqError, naming the cluster."""
+        one_probe = min(self.allow(PROBE_SECONDS), self.timeout)
         try:
-            await self.probe(self.timeout)
+            await self.probe(max(self.timeout - spent_seconds, one_probe))
         except RaftqError as error:
             kind = ConnectionFailed if error.retriable else type(error)
             raise kind(f"cluster {self.name!r} is unavailable: {error}") from error

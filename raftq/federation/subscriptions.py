@@ -115,6 +115,7 @@ class PartSubscriptions:
             return
         # The marker is a cursor in each part, which proves that all parts have the subscription.
         note = SubscriptionMarker(queue, name, layout)
+        started_at = self._registry.now()
         found = await _find(members, queue, name)
         available = list(found)
         is_outage = len(available) < len(members)
@@ -123,7 +124,8 @@ class PartSubscriptions:
             for member in available:
                 await subscribe(member)
             return
-        await together(member.reach() for member in members)
+        spent = round(self._registry.now() - started_at, 1)
+        await together(member.reach(spent_seconds=spent) for member in members)
         # Dropping a marker needs every group of every part. A part with a group down is not `available`,
         # but it accepts a subscription that it has, so that alone is no reason to drop the marker.
         may_be_new = not available or None in found.values()

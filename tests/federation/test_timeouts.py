@@ -205,7 +205,7 @@ def test_every_call_of_a_client_ends_in_time(fault):
     simulate(scenario, homes=3, members="", outsiders="ab")
 
 
-@pytest.mark.campaign("fault")
+@pytest.mark.soak_cases("refused", "no quorum")
 @pytest.mark.parametrize("fault", FAULTS)
 def test_every_call_of_a_federated_client_ends_in_time(fault):
     async def scenario(world, admin):
