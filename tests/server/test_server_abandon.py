@@ -9,6 +9,7 @@ from raftq.ids import GENERATION_OFFSETS
 from raftq.metadata import work
 from raftq.server.controller import reconcile
 from raftq.server.replicas import manifest
+from raftq.server.replicas.store import ReplicaStore
 
 
 @pytest.fixture
@@ -179,3 +180,20 @@ def test_the_log_of_an_abandoned_group_is_truncated_like_any_other():
         world.start("n1")
         assert world.call(world.client.send("q", b"x")).offset == GENERATION_OFFSETS + 300
         assert world.drain() == [b"x"]
+
+
+def test_a_restarted_group_that_has_yet_to_open_is_not_taken_for_a_survivor(world, monkeypatch):
+    run = ReplicaStore.run
+    world.lose(world.node)
+    world.replace(world.node)
+    opens_at = world.loop.time() + 3
+
+    def run_late(store, replica):
+        return world.loop.time() < opens_at or run(store, replica)
+
+    monkeypatch.setattr(ReplicaStore, "run", run_late)
+    assert abandon(world)["groups"]
+    world.until(lambda: world.metadata.group(world.lost_group).founder is None)
+    assert world.loop.time() < opens_at
+    assert abandon(world)["groups"] == []
+    world.check_works(without=[b"0"])

@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from raftq.errors import Busy, InvalidArgument
+from raftq.host.identity import group_directory
 from raftq.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId, Partition
 from raftq.metadata import Group, MetadataMachine
 from raftq.metadata.commands import AbandonGroup
@@ -109,6 +110,8 @@ def _reason_to_keep(
         usable = [r for r in record.replicas if r.state != "lost" and r.node not in lost]
         return _WORKS if 2 * len(usable) > len(record.replicas) else ""
     copies = [copy for copy in findings.of(group) if copy.last_index and copy.node not in lost]
+    if opening := [copy.node for copy in copies if _is_opening_founder(record, copy)]:
+        raise Busy(f"group {group} is being restarted on {opening[0]}", retry_after=0.2)
     if copies:
         return _survives(max(copies, key=lambda copy: copy.position))
     hosts = {r.node for r in (*record.replicas, *record.leaving) if r.state != "lost"}
@@ -131,6 +134,14 @@ def _reason_to_keep(
             f"replace them or add {' '.join(f'--lost {shlex.quote(name)}' for name in names)}"
         )
     return ""
+
+
+def _is_opening_founder(record: Group, copy: FoundReplica) -> bool:
+    """Whether this is the new log of an abandoned group, which its node has created and has yet to open."""
+    replica = record.replica_on(copy.node)
+    if not record.generation or replica is None or replica.replica != record.since:
+        return False
+    return replica.state == "created" and copy.state == group_directory(record.group)
 
 
 def _survives(copy: FoundReplica) -> str:
