@@ -133,7 +133,7 @@ def failure_call(on_failure: OnFailure, call: Call, tasks: TaskRegistry) -> Outg
         failed_job=None,
         flow=None,
     )
-    # `on_failure` may have an order of its own, so it is checked only if the failed task's has changed.
+    # `on_failure` may have an order of its own, so the sender's counts only if the failed task's has changed.
     failed = tasks.get(call.task)
     is_reordered = failed is not None and misfit_of_order(failed, call) is not None
     return OutgoingCall(
@@ -144,7 +144,7 @@ def failure_call(on_failure: OnFailure, call: Call, tasks: TaskRegistry) -> Outg
         may_get_own_key=True,  # A queue that is ordered by key gives it a unique one.
         dedup_id=None,
         acks="quorum",
-        argument_names=tuple(argument_names(call)) if is_reordered else (),
+        argument_names=tuple(argument_names(call)) if is_reordered else other.argument_names(copy),
     )
 
 

@@ -149,6 +149,33 @@ def test_an_on_failure_whose_key_fails_may_have_its_own_order_of_parameters(jobs
     assert payers == ["bob"]
 
 
+def test_an_on_failure_whose_key_has_failed_does_not_run_with_swapped_arguments(create):
+    old = create(queues={"later": {}})
+    regions = {"ada": "north"}
+
+    @old.task(
+        name="refund", queue="later", delivery_limit=1, key=lambda payer, _payee: regions[payer]
+    )
+    def refund(payer, payee): ...
+
+    @old.task(name="pay", delivery_limit=1, on_failure=refund)
+    def pay(payer, payee):
+        raise LookupError(payer)
+
+    pay.enqueue("ada", "bob")
+    regions.clear()
+    old.worker("default", burst=True).run()
+    jobs = create(queues={"later": {}}, unknown_task_timeout=0)
+    payers = []
+    jobs.task(name="refund", queue="later", delivery_limit=1)(
+        lambda payee, payer: payers.append(payer)
+    )
+    worker = jobs.worker("later", burst=True)
+    worker.run()
+    assert worker.stats.failed
+    assert payers == []
+
+
 def test_a_job_runs_if_its_renamed_parameter_stays_as_an_alias(create):
     declare(create()).enqueue("acme")
     jobs = create()
