@@ -197,3 +197,18 @@ def test_a_restarted_group_that_has_yet_to_open_is_not_taken_for_a_survivor(worl
     assert world.loop.time() < opens_at
     assert abandon(world)["groups"] == []
     world.check_works(without=[b"0"])
+
+
+def test_a_restarted_group_that_cannot_open_holds_up_no_other(world, monkeypatch):
+    world.lose(world.node)
+    world.replace(world.node)
+    monkeypatch.setattr(ReplicaStore, "run", lambda *_: True)
+    [restarted] = abandon(world)["groups"]
+    world.run(2)
+    other = next(each for each in (1, 2, 3) if set(world.hosts(each)) != set(restarted["nodes"]))
+    [node] = world.hosts(other)
+    world.lose(node)
+    world.run(3)
+    plan = abandon(world, lost=[node], dry_run=True)
+    assert [each["group"] for each in plan["groups"]] == [other]
+    assert [each["group"] for each in plan["kept"]] == [world.lost_group]

@@ -23,6 +23,7 @@ from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 _WORKS = "it has a quorum"
+_UNOPENED = "its replica has yet to open"
 
 
 @dataclass
@@ -92,6 +93,8 @@ def _choose(
     kept = {group: why for group, why in reasons.items() if why and (is_named or why != _WORKS)}
     if kept and (is_named or not chosen):
         details = "; ".join(f"group {group}: {why}" for group, why in list(kept.items())[:10])
+        if all(why.startswith(_UNOPENED) for why in kept.values()):
+            raise Busy(details, retry_after=0.2)
         raise InvalidArgument(f"nothing was abandoned. {details}")
     return chosen, kept
 
@@ -111,7 +114,7 @@ def _reason_to_keep(
         return _WORKS if 2 * len(usable) > len(record.replicas) else ""
     copies = [copy for copy in findings.of(group) if copy.last_index and copy.node not in lost]
     if opening := [copy.node for copy in copies if _is_opening_founder(record, copy)]:
-        raise Busy(f"group {group} is being restarted on {opening[0]}", retry_after=0.2)
+        return f"{_UNOPENED} on {opening[0]}. If that lasts, see that node's log"
     if copies:
         return _survives(max(copies, key=lambda copy: copy.position))
     hosts = {r.node for r in (*record.replicas, *record.leaving) if r.state != "lost"}
