@@ -7,18 +7,18 @@ from support.growing_world import Growing
 from support.lost_majority import GROUPS, Offline, lose_all_but
 from support.replacing import ask, has_replaced, restore, wait_until_changed
 from support.server_world import NAMES, World, read_bodies
+from support.small_segments import SMALL
 
 from raftq import AsyncClient
+from raftq.cli.cluster import recover as recover_command
 from raftq.errors import InvalidArgument
 from raftq.host import identity as identities
 from raftq.metadata import MoveGroup, ReplicasPromoted
-from raftq.queue.commands.losses import LostRange
 from raftq.raft.entry import MEMBERSHIP, commands
 from raftq.server.controller import moves
 from raftq.server.controller.reconcile import Reconciler
-from raftq.server.replicas import inspection, manifest, recover
+from raftq.server.replicas import manifest, recover
 from raftq.server.replicas.inspection import inspect_all
-from raftq.server.replicas.losses import LostMessages
 from raftq.sim.environment.disk import SimulatedCrash
 from raftq.storage.group_log import GroupLog
 from raftq.storage.reader import entries_in, read_replica
@@ -428,7 +428,9 @@ def test_a_replica_that_a_cancelled_move_has_demoted_is_recovered(monkeypatch):
 
 
 @pytest.mark.parametrize(("level", "newer_votes"), [(7, False), (8, False), (8, True)])
-def test_a_learner_that_never_voted_is_recovered_if_it_is_complete(monkeypatch, level, newer_votes):
+def test_a_learner_that_never_voted_is_recovered_only_by_name(
+    monkeypatch, capsys, level, newer_votes
+):
     """A demoted replica looks the same once its log has been compacted."""
     pursue = moves.pursue
 
@@ -449,12 +451,39 @@ def test_a_learner_that_never_voted_is_recovered_if_it_is_complete(monkeypatch, 
             world.kill(name)
         monkeypatch.undo()
         offline = Offline(world, "n4")
-        with monkeypatch.context() as patch:
-            unfetched = LostMessages((LostRange(1, 0, 0, 1),), uses_kept_files=True)
-            patch.setattr(inspection, "_losses", lambda *_: unfetched)
-            assert recover.whole_node(offline.holdings()) == [0]
-        assert recover.whole_node(offline.holdings()) == [0, 1]
-        offline.decide([0, 1])
+        plan = recover_command._plan_all_groups(offline.holdings(), [], rejoins=False)
+        assert plan.groups == [0]
+        recover_command._show("n4", offline.holdings(), [], plan)
+        assert "afterwards with --group 1" in " ".join(capsys.readouterr().out.split())
+        offline.decide([0])
+        world.start("n4")
+        world.run(5)
+        world.kill("n4")
+        Offline(world, "n4").decide([1])
         world.start("n4")
         world.client = AsyncClient("n4:70", outside=world.client_environment)
         world.check_messages()
+
+
+def test_a_replica_with_a_snapshot_but_without_its_messages_is_refused():
+    with Growing(groups=1, tuning=SMALL) as world:
+        world.fill().boot("n4")
+        world.run(1)
+        world.nodes["n1"].reconciler._report("move", MoveGroup(group=1, nodes=("n1", "n2", "n4")))
+        world.until(lambda: world.group("n1", 1).raft.membership.learners)
+        world.kill("n4")
+        for _ in range(140):
+            world.call(world.client.send("q", bytes(60_000)))
+        world.run(1)
+        world.start("n4")
+        groups = world.nodes["n4"].host.groups
+        world.until(
+            lambda: 1 in groups and groups[1].log.last_index and groups[1].log.snapshots.good
+        )
+        for name in list(world.nodes):
+            world.kill(name)
+        assert not any(each.obstacle for each in Offline(world, "n1").holdings())
+        offline = Offline(world, "n4")
+        assert recover.whole_node(offline.holdings()) == [0]
+        with pytest.raises(InvalidArgument, match="not yet its messages"):
+            offline.decide([0, 1])

@@ -438,6 +438,11 @@ def _show(name: str, replicas: list[ReplicaReport], aside: list[str], plan: _Rec
             )
         if held.obstacle:
             print_text(f"group {held.group} cannot be recovered from this replica: {held.obstacle}")
+        elif METADATA_GROUP in plan.groups and held.group not in {*plan.groups, *plan.skipped}:
+            print_text(
+                f"group {held.group} is left out: this replica was being moved, and may be far "
+                f"behind. If no other survives, recover it afterwards with --group {held.group}"
+            )
     if aside:
         print_text(f"moved aside, and usable with --from: {', '.join(aside)}")
     if plan.sources:

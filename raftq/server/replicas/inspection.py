@@ -64,10 +64,11 @@ class ReplicaReport(NamedTuple):
 
     @property
     def is_established(self) -> bool:
-        """Whether it is a member that has finished arriving. A learner may be the group's last copy."""
-        if self.replica not in self.membership.learners:
-            return self.is_voter
-        return self.was_voter or not (self.obstacle or self.losses.ranges)
+        """Whether it votes, or has voted until a move passed its vote on, and still gets every entry.
+
+        Any other learner may be far behind, and its recovery would overrule a voter that turns up later.
+        """
+        return self.is_voter or (self.was_voter and self.replica in self.membership.learners)
 
 
 def groups_here(disk: Disk) -> list[GroupId]:

@@ -30,7 +30,7 @@ class LostMessages(NamedTuple):
     ranges: tuple[LostRange, ...] = ()
     uses_kept_files: bool = False
     obstacle: str = ""
-    """Why they cannot be determined."""
+    """Why they cannot be determined, or cannot be given up."""
 
     @property
     def messages(self) -> int:
@@ -54,6 +54,9 @@ def find_losses(
     """Find the losses of a queue group's replica whose log has no gaps. Raises: RaftqError, OSError."""
     machine, log_starts = _replay(stored, snapshot, open_file)
     if machine.passing is None:  # No truncation has gone past a needed message.
+        truncated_through, _ = machine.released
+        if truncated_through < stored.base.index:
+            return LostMessages(obstacle="it has a peer's snapshot, but not yet its messages")
         return LostMessages()
     files = KeptFiles(names, open_file)
     for file in files.files.values():
