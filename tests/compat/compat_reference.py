@@ -7,6 +7,7 @@ is this script's output under that release.
 
 import inspect
 import json
+import logging
 import pkgutil
 import runpy
 import tempfile
@@ -110,6 +111,8 @@ def declared(*, spark):
 
 
 if __name__ == "__main__":
+    # Without a handler, the embedded nodes would log into the captured errors of a command.
+    logging.basicConfig()
     with tempfile.TemporaryDirectory() as directory:
         observed = compat_outputs.observe(Path(directory))
     everything = declared(spark=False) | declared(spark=True) | observed
