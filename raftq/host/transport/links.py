@@ -168,7 +168,6 @@ class Links(Peers):
             link = self._links.get(member.name)
             # An incarnation is the id of a data directory.
             if link is not None and self._incarnations.get(member.name) != member.incarnation:
-                self._candidates.pop(member.name, None)
                 link.close("its data directory was replaced")
         for name in self.up():
             if self.identity.member(name) is None:

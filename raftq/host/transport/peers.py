@@ -5,7 +5,7 @@ All peer connections share this state. `links.py` extends it with listening and 
 
 import shlex
 from asyncio import AbstractEventLoop
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from raftq import levels
 from raftq.env import Environment
@@ -84,6 +84,15 @@ class LinkEvents(Protocol):
         ...
 
 
+class _Candidate(NamedTuple):
+    """An empty data directory that has connected under a member's name."""
+
+    incarnation: NodeIncarnation
+    replaces: NodeIncarnation
+    """The member's directory at that time. It is no candidate once that has been replaced."""
+    seen_at: Micros
+
+
 class Peers:
     """The state that all peer connections of a node share."""
 
@@ -108,7 +117,7 @@ class Peers:
         self._links: dict[str, Link] = {}
         self._incarnations: dict[str, NodeIncarnation] = {}
         """The id of each peer's data directory at its last handshake."""
-        self._candidates: dict[str, tuple[NodeIncarnation, Micros]] = {}
+        self._candidates: dict[str, _Candidate] = {}
         self._unknown_peer_at = NEVER
         self.pending: PendingConnections[LinkConnection] = PendingConnections()
         """The accepted connections that are still in their handshake."""
@@ -166,13 +175,22 @@ class Peers:
 
     def candidate(self, node: str) -> NodeIncarnation | None:
         """Return the id (incarnation) of an empty data directory that was recently refused under this name."""
-        incarnation, seen = self._candidates.get(node, (UNKNOWN, Micros(0)))
-        if not incarnation or self._environment.clock.monotonic() - seen > CANDIDATE_MICROS:
+        found = self._candidates.get(node)
+        if found is None or found.replaces != self._member_incarnation(node):
             return None
-        return incarnation
+        age = self._environment.clock.monotonic() - found.seen_at
+        return found.incarnation if found.incarnation and age <= CANDIDATE_MICROS else None
 
     def note_candidate(self, node: str, incarnation: NodeIncarnation) -> None:
-        self._candidates[node] = (incarnation, self._environment.clock.monotonic())
+        self._candidates[node] = _Candidate(
+            incarnation=incarnation,
+            replaces=self._member_incarnation(node),
+            seen_at=self._environment.clock.monotonic(),
+        )
+
+    def _member_incarnation(self, node: str) -> NodeIncarnation:
+        member = self.identity.member(node)
+        return UNKNOWN if member is None else member.incarnation
 
     def may_be_behind(self) -> bool:
         """Whether a node of this cluster was recently refused because its directory is unknown here.
