@@ -14,6 +14,7 @@ from raftq.cli.cluster import recover as recover_command
 from raftq.errors import InvalidArgument
 from raftq.host import identity as identities
 from raftq.metadata import MoveGroup, ReplicasPromoted
+from raftq.queue.commands.layout import RELEASE_HISTORY, RELEASE_PAST
 from raftq.raft.entry import MEMBERSHIP, commands
 from raftq.server.controller import moves
 from raftq.server.controller.reconcile import Reconciler
@@ -77,6 +78,23 @@ def test_what_the_survivor_held_is_served_again_and_the_cluster_grows_back(world
     for partition in range(3):
         publish_somewhere(world, queue, partition)
     assert count_messages(world, "n2", queue) == before + 6
+
+
+def test_replacing_one_node_leaves_the_next_replacement_waiting(world):
+    begun(world)
+    lose_all_but(world, "n1")
+    Offline(world, "n1").decide()
+    for name in NAMES:
+        world.start(name)
+    world.run(10)
+    client = world.connect("n1")
+    client.try_control(do="replace_node", name="n2")
+    successor = world.nodes["n2"].host.identity.incarnation
+    world.until(lambda: world.nodes["n1"].host.identity.member("n2").incarnation == successor)
+    nodes = client.try_control(do="status")["nodes"]
+    assert [each["replacement"] for each in nodes] == [False, False, True]
+    client.try_control(do="replace_node", name="n3")
+    wait_until_changed(world, "n3")
 
 
 def test_an_old_directory_is_refused_and_never_votes(world):
@@ -465,9 +483,53 @@ def test_a_learner_that_never_voted_is_recovered_only_by_name(
         world.check_messages()
 
 
-def test_a_replica_with_a_snapshot_but_without_its_messages_is_refused():
+def send_and_ack_until(world, is_done):
+    """Fill the log with messages that nothing needs any more."""
+    world.call(world.client.create_queue("brief", audit_retention=0))
+    for _ in range(1000):
+        world.call(world.client.send("brief", bytes(60_000)))
+        world.call(world.client.ack(world.call(world.client.receive("brief", wait=1))))
+        world.run(0.3)
+        if is_done():
+            return
+    pytest.fail("the log was not truncated")
+
+
+def find_first_truncation(disk):
+    """Return the file and the position of the first entry that truncates group 1's log."""
+    stored = read_replica(disk.names("group-1"), lambda name: disk.open(f"group-1/{name}"))
+    for live in stored.ranges:
+        path = f"group-1/{live.name}"
+        for found in entries_in(disk.open(path), live):
+            if any(
+                each.header[0] in (RELEASE_HISTORY, RELEASE_PAST) for each in commands(found.entry)
+            ):
+                return path, found.position
+    pytest.fail("the log has no truncation")
+
+
+def test_a_compacted_replica_that_has_lost_the_truncation_with_its_tail_is_recovered():
     with Growing(groups=1, tuning=SMALL) as world:
-        world.fill().boot("n4")
+        world.client = AsyncClient("n1:70", outside=world.client_environment)
+        world.call(world.client.create_queue("q"))
+        send_and_ack_until(world, lambda: world.group("n1", 1).log.compaction.base.index)
+        lose_all_but(world, "n1")
+        offline = Offline(world, "n1")
+        offline.disk.truncate(*find_first_truncation(offline.disk))
+        offline.decide([0, 1])
+        world.start("n1")
+        client = AsyncClient("n1:70", outside=world.client_environment)
+        world.call(client.send("q", b"new"))
+        assert [each.body for each in world.call(client.receive("q", wait=5))] == [b"new"]
+
+
+@pytest.mark.parametrize("uses_kept_files", [False, True])
+def test_a_replica_with_a_snapshot_but_without_its_messages_is_refused(uses_kept_files):
+    with Growing(groups=1, tuning=SMALL) as world:
+        world.fill()
+        if uses_kept_files:
+            send_and_ack_until(world, lambda: world.group("n1", 1).machine.passing is not None)
+        world.boot("n4")
         world.run(1)
         world.nodes["n1"].reconciler._report("move", MoveGroup(group=1, nodes=("n1", "n2", "n4")))
         world.until(lambda: world.group("n1", 1).raft.membership.learners)

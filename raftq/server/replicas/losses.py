@@ -53,10 +53,12 @@ def find_losses(
 ) -> LostMessages:
     """Find the losses of a queue group's replica whose log has no gaps. Raises: RaftqError, OSError."""
     machine, log_starts = _replay(stored, snapshot, open_file)
+    truncated_through, _ = machine.released
+    # A compacted log can begin above that point too, if the truncation's entry was lost with its tail.
+    begins_at_peer_snapshot = not stored.released
+    if begins_at_peer_snapshot and truncated_through < stored.base.index:
+        return LostMessages(obstacle="it has a peer's snapshot, but not yet its messages")
     if machine.passing is None:  # No truncation has gone past a needed message.
-        truncated_through, _ = machine.released
-        if truncated_through < stored.base.index:
-            return LostMessages(obstacle="it has a peer's snapshot, but not yet its messages")
         return LostMessages()
     files = KeptFiles(names, open_file)
     for file in files.files.values():
