@@ -549,3 +549,28 @@ def test_a_replica_with_a_snapshot_but_without_its_messages_is_refused(uses_kept
         assert recover.whole_node(offline.holdings()) == [0]
         with pytest.raises(InvalidArgument, match="not yet its messages"):
             offline.decide([0, 1])
+
+
+def test_a_snapshot_that_would_replace_the_log_must_be_moved_away_first():
+    """The node has stopped between the download of a snapshot and its installation."""
+    with Growing(groups=1, tuning=SMALL) as world:
+        world.fill().run(1)
+        world.kill("n3")
+        offline = Offline(world, "n3")
+        before = offline.keep()
+        for _ in range(140):
+            world.call(world.client.send("q", bytes(60_000)))
+        world.start("n3")
+        world.run(5)
+        lose_all_but(world, "n3")
+        snapshot = max(path for path in offline.keep() if path.startswith("group-1/snapshot-"))
+        before[snapshot] = offline.disk.contents(snapshot)
+        world.wipe("n3")
+        restore(offline.disk, before)
+        with pytest.raises(InvalidArgument, match=snapshot.removeprefix("group-1/")):
+            offline.decide([0, 1])
+        offline.disk.lose_file(snapshot)
+        offline.decide([0, 1])
+        world.start("n3")
+        world.client = AsyncClient("n3:70", outside=world.client_environment)
+        world.check_messages()

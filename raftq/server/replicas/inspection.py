@@ -23,6 +23,7 @@ from raftq.storage import small_file
 from raftq.storage.offline import OfflineFile, OpenFile
 from raftq.storage.reader import Replica, entries_in, read_replica
 from raftq.storage.recovery import MEMBERS
+from raftq.storage.snapshots import snapshot_name
 from raftq.storage.walk import Condition
 
 NO_MEMBERS = Membership(())
@@ -159,12 +160,30 @@ def _losses(
     group: GroupId, stored: Replica, names: Sequence[str], open_file: OpenFile
 ) -> LostMessages:
     snapshot = newest_snapshot(stored)
-    if group == METADATA_GROUP or snapshot is None or not stored.base.index:
+    if group == METADATA_GROUP or snapshot is None:
+        return LostMessages()
+    if not _leads_to(stored, snapshot, open_file):
+        # Opening the replica would discard its log, and the group could elect no leader.
+        return LostMessages(
+            obstacle=f"its file {snapshot_name(snapshot.index)} has no messages and would replace "
+            "its log (move that file away to recover the older state)"
+        )
+    if not stored.base.index:
         return LostMessages()
     try:
         return find_losses(stored, snapshot, names, open_file)
     except RaftqError as error:
         return LostMessages(obstacle=f"its state cannot be loaded: {error}")
+
+
+def _leads_to(stored: Replica, snapshot: SnapshotMeta, open_file: OpenFile) -> bool:
+    """Whether a log without gaps has the snapshot's last entry, or begins after it."""
+    for live in stored.ranges:
+        if live.first_index <= snapshot.index <= live.last_index:
+            with closing(open_file(live.name)) as file:
+                entries = entries_in(file, live, snapshot.index)
+                return any(each.entry.chain == snapshot.chain for each in entries)
+    return snapshot.index <= stored.base.index
 
 
 def _read_entries(
