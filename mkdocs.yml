@@ -131,6 +131,7 @@ nav:
       - Shard a federation's registry: operating/shards.md
   - Upgrade:
       - Upgrade a cluster: operating/upgrade.md
+      - From 0.8.0: operating/upgrade/from-0.8.0.md
       - From 0.7.0: operating/upgrade/from-0.7.0.md
       - From 0.6.0: operating/upgrade/from-0.6.0.md
       - From 0.5.0: operating/upgrade/from-0.5.0.md
