@@ -227,22 +227,18 @@ class BatchIndex:
         self._insert(len(runs), run)
         return run
 
-    def patch(
-        self, file: int, entries: Iterable[tuple[Buffer, int]], replaced: Iterable[ByteRange]
+    def add_patch(
+        self, file: int, batches: Iterable[BatchRun], replaced: Iterable[ByteRange]
     ) -> None:
-        """Index a patch's entries, each a head and a position, instead of their `replaced` copies."""
+        """Index the result of `batch_runs` for a patch, instead of the `replaced` copies."""
         self._remove(replaced)
-        added = BatchIndex()
-        for head, position in entries:
-            if (many := _run_of(head, position)) is not None:
-                added.extend(file, many)
+        for columns in batches:
+            key = (columns.queue, columns.partition, columns.arrival)
+            if not columns.bases:
+                self.note_arrival(key)
                 continue
-            for key, base, messages, body_at, length in _batches_of(head, position, digests=True):
-                if length:
-                    added._last_run(key, file).append(base, messages, body_at, length)
-                else:
-                    self.note_arrival(key)
-        for key, (run,) in added._runs.items():
+            run = _IndexedRun(key, file)
+            run.extend(columns)
             runs = self._runs.get(key, [])
             at = bisect_left(runs, run.start(), key=_IndexedRun.start)
             if at and runs[at - 1].bases[-1] > run.start():
@@ -429,6 +425,32 @@ class BatchIndex:
         """The first stored offset, and the one after the last; None if there is no batch."""
         runs = self._current(queue, partition)
         return (runs[0].start(), runs[-1].end()) if runs else None
+
+
+def batch_runs(entries: Iterable[tuple[Buffer, int]]) -> list[BatchRun]:
+    """The batches of a patch's entries, each a head and a position.
+
+    An empty run stands for the compacted batches of a partition that has moved, whose arrival still counts.
+    """
+    runs: dict[_Key, _IndexedRun] = {}
+    compacted: dict[_Key, None] = {}
+
+    def run_for(key: _Key) -> _IndexedRun:
+        if key not in runs:
+            runs[key] = _IndexedRun(key, PATCH)
+        return runs[key]
+
+    for head, position in entries:
+        if (many := _run_of(head, position)) is not None:
+            run_for((many.queue, many.partition, many.arrival)).extend(many)
+            continue
+        for key, base, messages, body_at, length in _batches_of(head, position, digests=True):
+            if length:
+                run_for(key).append(base, messages, body_at, length)
+            else:
+                compacted[key] = None
+    empty_runs = [_IndexedRun(key, PATCH) for key in compacted]
+    return [run.view() for run in (*empty_runs, *runs.values())]
 
 
 def _raise_arrival(arrivals: dict[tuple[int, int], int], key: _Key) -> None:

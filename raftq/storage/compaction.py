@@ -15,7 +15,8 @@ Rules
    the segment is deleted. A crash in between leaves an extra file, which `sweep` deletes.
 3. The active segment and the one before it are kept, so that term and vote come from writes known to
    be synced.
-4. A file with a hole (lost entries) is not packed, and no file that could fill a hole is deleted.
+4. A file with a hole (lost entries) is not packed, and no file that could fill a hole is deleted. All others
+   are, because a replica may need their space to fill the hole.
 5. A pass is a generator. It yields the bytes read or examined in each step, and 0 while it waits
    for the disk. It stops if the log is reset.
 6. Once a partition has moved into this group again, all batches with an earlier placement number (`arrival`)
@@ -28,7 +29,7 @@ from typing import Final, NamedTuple, Protocol
 
 from raftq.env import Disk
 from raftq.errors import Corrupted
-from raftq.ids import Index, Offset, Partition, QueueId
+from raftq.ids import Index, Offset, Partition, QueueId, Term
 from raftq.limits import KIB, MIB
 from raftq.raft.entry import Entry, without_bodies
 from raftq.raft.ready import SnapshotMeta
@@ -39,9 +40,11 @@ from raftq.storage.damage import LogDamage
 from raftq.storage.horizon import Horizon, Packed
 from raftq.storage.index import PATCH, Hole
 from raftq.storage.patch import Patch, patch_name, range_of
+from raftq.storage.patch_index import indexed_patch_name
 from raftq.storage.patches import PatchStore
 from raftq.storage.reading import LogFiles
 from raftq.storage.replay import LogContents
+from raftq.storage.resets import KeepingReset
 from raftq.storage.segment import (
     index_name,
     is_segment,
@@ -113,6 +116,11 @@ class WriterProgress(Protocol):
         """The newest segment with a synced write; 0 if not known yet."""
         ...
 
+    @property
+    def marked_segment(self) -> int:
+        """The newest segment with a unit that a restart would know to be synced; 0 if not known yet."""
+        ...
+
 
 class Compaction:
     """Deletes and rewrites the files of one replica's log."""
@@ -164,7 +172,7 @@ class Compaction:
     # --- Truncated entries --------------------------------------------------------------------
 
     def can_begin_before(self, base: Index) -> bool:
-        return self._contents.reset_index == self._contents.base.index > base
+        return self._contents.starts_at_reset and self._contents.base.index > base
 
     def begin_before(self, base: SnapshotMeta) -> None:
         """Extend a log that starts at an installed snapshot back to `base`."""
@@ -173,6 +181,13 @@ class Compaction:
             contents.begin_before(base)
             self._save(self._horizon(), lambda: None)
             self._patches.load()
+
+    def record_reset(self) -> None:
+        """Name the last reset in the horizon if it has kept the log. Offline readers depend on that."""
+        contents = self._contents
+        named = 0 if contents.horizon is None else contents.horizon.reset_index
+        if contents.keeping_resets and named < contents.reset_index and not self.is_busy:
+            self._save(self._horizon(), lambda: None)
 
     def _horizon(self) -> Horizon:
         """The horizon that describes the log now."""
@@ -216,10 +231,11 @@ class Compaction:
             log_time = self._files.log_time(through)
         except Corrupted:
             log_time = None
-        term = contents.entries.term(through)
+        # A lost entry's term is unknown, but must not be stored as 0 (rule 6 in `horizon.py`).
+        term = contents.entries.term(through) or max(contents.base.term, Term(1))
         return SnapshotMeta(
             through,
-            contents.base.term if term is None else term,
+            term,
             chain,
             contents.base.log_time if log_time is None else log_time,
             contents.base.membership,
@@ -227,11 +243,21 @@ class Compaction:
 
     def _first_kept_segment(self, first: Index) -> int:
         """The oldest segment needed for the entries from `first` on; 0 if none may be deleted."""
-        entries, sealed = self._contents.entries, self._sealed()
-        if first > entries.last_index or not sealed:
+        contents, sealed = self._contents, self._sealed()
+        if first > contents.entries.last_index or not sealed:
             return 0
-        segment = min(entries.order(first)[0], sealed[-1])
-        return segment if segment not in self._contents.gone else 0
+        unconfirmed = [
+            location.segment for index, location in contents.unconfirmed().items() if index >= first
+        ]
+        segment = min(contents.entries.order(first)[0], sealed[-1], *unconfirmed)
+        if segment not in contents.gone:
+            return segment
+        # The entries are in patches, so nothing is needed from before the segments that those replace.
+        packed = () if contents.horizon is None else contents.horizon.packed
+        for item in packed:
+            if item.continues_segment < segment <= item.sequence:
+                return item.continues_segment + 1
+        return 0
 
     def _sealed(self) -> list[int]:
         """The segments that hold entries and are older than the newest with a synced write."""
@@ -317,7 +343,7 @@ class Compaction:
             needs_snapshot, needs_roll = indexes[1] > self.bound, segment not in old_enough
             if not needs_snapshot and not needs_roll:
                 continue
-            size = contents.entries.bytes_in(*indexes)
+            size = self._bytes_of(_EntryFile(segment, *indexes))
             runs = contents.batches.runs_of(segment)  # The batches of each partition.
             dead = yield from _dead_bytes(contents.batches, runs, find_dead, indexes[1])
             if contents.resets != resets or self.closed:
@@ -336,13 +362,61 @@ class Compaction:
         found = []
         for segment in self._sealed()[:-1]:
             indexes = contents.entries.indexes_of(segment)
-            if indexes is not None and indexes[1] <= bound:
+            if indexes is not None and indexes[1] <= bound and not self._serves_open_reset(segment):
                 found.append(_EntryFile(segment, *indexes))
         for part in self._patches.in_use():
             location = contents.entries.location(part.first)
             if location is not None and part.last <= bound:
                 found.append(_EntryFile(location.segment, part.first, part.last))
         return sorted((file for file in found if file.first > after), key=lambda file: file.first)
+
+    def _is_open(self, reset: KeepingReset) -> bool:
+        """Whether a hole remains in or before the entries that a reset has skipped."""
+        holes = self._contents.entries.holes
+        return bool(holes) and holes[0].first <= reset.index
+
+    def _serves_open_reset(self, segment: int) -> bool:
+        """Whether rule 3 of `resets.py` protects a segment."""
+        return any(
+            reset.oldest_segment <= segment <= reset.segment and self._is_open(reset)
+            for reset in self._contents.keeping_resets
+        )
+
+    def _closed_reset_file(self) -> _EntryFile | None:
+        """The oldest segment with a reset record, if it may be packed now."""
+        contents = self._contents
+        if not contents.keeping_resets or self.is_busy:
+            return None
+        reset = contents.keeping_resets[0]
+        # Term and vote must come from a later unit that is known to be synced.
+        if reset.segment >= self._writing.marked_segment or self._serves_open_reset(reset.segment):
+            return None
+        indexes = contents.entries.indexes_of(reset.segment)
+        assert indexes is not None, "the skipped entries belong to the reset's segment"
+        file = _EntryFile(reset.segment, *indexes)
+        return file if file.last <= self.bound and not self._has_hole(file) else None
+
+    @property
+    def can_pack_reset(self) -> bool:
+        return self._closed_reset_file() is not None
+
+    def pack_reset(self) -> Iterator[int]:
+        """Pack the segment of a reset whose hole is closed (rule 4 of `resets.py`). Yields like `passes`."""
+        if (file := self._closed_reset_file()) is not None:
+            resets = self._contents.resets
+            for step in self._rewrite(file, lambda *_: ()):
+                yield step
+                if self._contents.resets != resets or self.closed:
+                    return
+
+    def _own_parts(self, file: _EntryFile) -> list[Hole]:
+        """The ranges of entries that a file holds. Those that a segment has skipped are in patches."""
+        if file.number >= PATCH:
+            return [Hole(file.first, file.last)]
+        return self._contents.entries.unskipped(file.first, file.last)
+
+    def _bytes_of(self, file: _EntryFile) -> int:
+        return sum(self._contents.entries.bytes_in(*part) for part in self._own_parts(file))
 
     def _pack_if_dead(
         self, file: _EntryFile, in_patch: list[BatchRun], find_dead: DeadRangeFinder
@@ -354,7 +428,7 @@ class Compaction:
         # Patches are numbered from `PATCH` on, in place of a segment's number.
         runs = contents.batches.runs_of(file.number) if file.number < PATCH else in_patch
         dead = yield from _dead_bytes(contents.batches, runs, find_dead, file.last)
-        if dead and 2 * dead >= contents.entries.bytes_in(file.first, file.last):
+        if dead and 2 * dead >= self._bytes_of(file):
             yield from self._rewrite(file, find_dead)
         else:
             yield 1
@@ -367,37 +441,47 @@ class Compaction:
 
     def _rewrite(self, file: _EntryFile, find_dead: DeadRangeFinder) -> Iterator[int]:
         """Rewrite a file's entries as patches. If it is a segment, delete it afterwards."""
-        if self._snapshots.listings.having(patch_name(file.first, file.last)):
-            return  # The new patch would overwrite one that is being read.
-        index = file.first
+        is_dead = _dead_in(self._contents.batches, find_dead, file.last)
+        for part in self._own_parts(file):
+            is_rewritten = yield from self._rewrite_entries(part.first, part.last, is_dead)
+            if not is_rewritten:
+                return
+        if file.number < PATCH:
+            yield from self._pack(file)
+
+    def _rewrite_entries(
+        self, first: Index, last: Index, is_dead: Callable[[bytes], bool]
+    ) -> Generator[int, None, bool]:
+        """Write the entries [first, last] to patches, and return whether all are read from those now."""
+        if self._snapshots.listings.having(patch_name(first, last)):
+            return False  # The new patch would overwrite one that is being read.
+        index = first
         previous = self._patches.chain_before(index)  # The log's running hash there.
         buffered: list[Entry] = []
-        is_dead = _dead_in(self._contents.batches, find_dead, file.last)
-        while index <= file.last:
-            locations = self._files.locations(index, Index(file.last + 1), READ_BYTES)
+        while index <= last:
+            locations = self._files.locations(index, Index(last + 1), READ_BYTES)
             try:
                 found = self._files.entries(index, locations)
             except Corrupted as error:
-                self._damage.suspect(index, Index(file.last + 1), str(error))
-                return
+                self._damage.suspect(index, Index(last + 1), str(error))
+                return False
             if previous is None or not found:
-                return
+                return False
             read = sum(entry.size for entry in found)
             buffered += [without_bodies(entry, is_dead) for entry in found]
             index = Index(found[-1].index + 1)
             yield read
-            if index > file.last or sum(entry.size for entry in buffered) >= REWRITE_BYTES:
+            if index > last or sum(entry.size for entry in buffered) >= REWRITE_BYTES:
                 if index <= self._contents.base.index + 1:
-                    return  # It was removed after a truncation meanwhile.
-                if buffered[0].index == file.first and file.last > self.bound:
-                    return  # A log lease has claimed it meanwhile.
+                    return False  # It was removed after a truncation meanwhile.
+                if buffered[0].index == first and last > self.bound:
+                    return False  # A log lease has claimed it meanwhile.
                 yield from self._write(Patch(previous, tuple(buffered)))
                 if not self._is_read_from_patch(buffered[0].index):
-                    return
+                    return False
                 previous = buffered[-1].chain
                 buffered = []
-        if file.number < PATCH:
-            yield from self._pack(file)
+        return True
 
     def _is_read_from_patch(self, index: Index) -> bool:
         location = self._contents.entries.location(index)
@@ -480,14 +564,13 @@ class Compaction:
         contents = self._contents
         if contents.horizon is None or self.closed:
             return
+        unneeded = [
+            item
+            for item in contents.horizon.packed
+            if item.is_empty or not self._has_hole(_EntryFile(item.sequence, item.first, item.last))
+        ]
         for segment in self._existing_segments():
-            if (
-                any(
-                    item.continues_segment < segment <= item.sequence
-                    for item in contents.horizon.packed
-                )
-                and not contents.entries.holes
-            ):
+            if any(item.continues_segment < segment <= item.sequence for item in unneeded):
                 self._files.close_file(segment)
                 self._remove(segment_name(segment))
                 self._remove(index_name(segment))
@@ -499,8 +582,9 @@ class Compaction:
             del ever_held[deleted]
         used = set(self._patches.names().values())
         for name in self._disk.names(self._directory):
-            indexes = range_of(name)
-            if indexes is None or name in used or indexes[1] > contents.entries.last_index:
+            patch = indexed_patch_name(name) or name  # An index file goes with its patch.
+            indexes = range_of(patch)
+            if indexes is None or patch in used or indexes[1] > contents.entries.last_index:
                 continue
             if not self._has_hole(_EntryFile(PATCH, *indexes)):
                 self._remove(name)

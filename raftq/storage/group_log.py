@@ -44,6 +44,7 @@ from raftq.storage.scrub import scrub
 from raftq.storage.segment import is_segment
 from raftq.storage.sizes import DEFAULT_SIZES, Sizes
 from raftq.storage.snapshots import SnapshotStore, SnapshotWriter
+from raftq.storage.unconfirmed import UnconfirmedEntries
 from raftq.storage.walk import Condition
 
 __all__ = ["Condition", "GroupLog", "Sizes", "StoredBatch"]
@@ -91,9 +92,11 @@ class GroupLog(LogWriter):
             listings=self.listings,
             end=self,
             lost=lambda name: self._damage.note(f"{name} does not verify"),
+            indexed_bytes_min=sizes.segment_bytes_first // 4,
         )
         for problem in self._patches.load():
             self._damage.note_harmless(problem)
+        self.unconfirmed = UnconfirmedEntries(recovered.contents, files)
         self._times = PublishTimes(recovered.contents, self._files)
         contents, damage = recovered.contents, self._damage
         self.kept = KeptStore(
@@ -136,8 +139,9 @@ class GroupLog(LogWriter):
         boot: int,
         membership: Membership,
         sizes: Sizes = DEFAULT_SIZES,
+        keeps_history: bool = False,
     ) -> "GroupLog":
-        """A new, empty replica; durable when it returns.
+        """A new, empty replica; durable when it returns. `keeps_history` is as for `open`.
 
         Raises: FileExistsError if the directory already holds a log; OSError.
         """
@@ -148,6 +152,7 @@ class GroupLog(LogWriter):
             boot=boot,
             membership=membership,
             segment_bytes=sizes.segment_bytes_first,
+            keeps_history=keeps_history,
         )
         return cls(disk, clock, directory, created, sizes=sizes)
 
@@ -162,11 +167,15 @@ class GroupLog(LogWriter):
         boot: int,
         sizes: Sizes = DEFAULT_SIZES,
         progress: recovery.Progress | None = None,
+        keeps_history: bool = False,
     ) -> "GroupLog":
         """Recover the log in `directory`. All of it is durable when this returns.
 
         `boot` is the operating system's boot id: while it is unchanged, the page cache has
         survived. Check `condition` before trusting the replica.
+
+        With `keeps_history`, the installation of a snapshot keeps the committed entries before it (`resets.py`).
+        A log with messages needs that. Otherwise only those resets do that the horizon names.
 
         Raises: OSError if the disk cannot be written.
         """
@@ -177,6 +186,7 @@ class GroupLog(LogWriter):
             boot=boot,
             segment_bytes=sizes.segment_bytes_first,
             progress=progress,
+            keeps_history=keeps_history,
         ).run()
         return cls(disk, clock, directory, recovered, sizes=sizes)
 
@@ -225,6 +235,15 @@ class GroupLog(LogWriter):
     def holes(self) -> list[Hole]:
         """Ranges of entries that are lost here, ascending."""
         return self._contents.entries.holes
+
+    @property
+    def installed_index(self) -> Index:
+        """The index of the last snapshot that was installed in this log, or 0."""
+        return self._contents.reset_index
+
+    def unconfirmed_entries(self) -> Iterator[Entry]:
+        """The readable entries that a snapshot has set aside, and that repair may still need."""
+        return self.unconfirmed.readable()
 
     def length(self, index: Index) -> int:
         """An entry's size in bytes; 0 if it is not stored or is lost."""

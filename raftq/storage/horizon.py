@@ -17,7 +17,7 @@ then deleted. The horizon is a small file (`small_file.py`) with this payload:
 
 Rule 1. Entries up to `base` were truncated by a command in the log, and are never requested again.
 Rule 2. A nonzero `reset_index` says that the reset record at that index (an installed snapshot)
-        does not start a new log: the entries between the base and it are fetched from peers.
+        does not start a new log. The entries between the base and it are kept or fetched (`resets.py`).
 Rule 3. A packed item replaces the segments from `sequence` back to the one that continued
         `continues_segment`, where the segment list resumes. Their live entries [first, last] are
         in patches; first > last means none. Entries from `first` on in older segments were
@@ -27,6 +27,8 @@ Rule 4. A segment is deleted only after its patches and the horizon that lists i
         entries are removed again once the state machine is loaded.
 Rule 5. A packed segment is always older than a segment with a write known to be synced, so term and
         vote never come from a horizon.
+Rule 6. A base with term 0 was not reached by deleting entries: the log was extended back to it from a reset.
+        Version 0.8.0 did that even if it had entries below that base, which `rewound` reads again.
 """
 
 from collections.abc import Callable
@@ -37,9 +39,10 @@ from typing import Final, NamedTuple
 
 from raftq.env import Disk
 from raftq.errors import Corrupted
-from raftq.ids import Index
+from raftq.ids import Index, Micros
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage import small_file
+from raftq.storage.segment import SegmentHeader
 from raftq.storage.unit import decode_reset, encode_reset
 
 HORIZON: Final = "horizon"
@@ -87,6 +90,19 @@ class Horizon:
         """A copy with a later base. A `reset_index` at or below it is cleared."""
         reset_index = Index(0) if self.reset_index <= base.index else self.reset_index
         return Horizon(base, reset_index, self.packed)
+
+    def rewound(self, oldest: SegmentHeader) -> "Horizon":
+        """A copy that begins with the oldest segment if rule 6 applies, or else this horizon."""
+        if not self.reset_index or self.base.term or oldest.last_index >= self.base.index:
+            return self
+        base = SnapshotMeta(
+            index=oldest.last_index,
+            term=oldest.last_term,
+            chain=oldest.last_chain,
+            log_time=Micros(0),
+            membership=self.base.membership,
+        )
+        return Horizon(base, self.reset_index, self.packed)
 
 
 def _joined(older: Packed, newer: Packed) -> Packed:

@@ -3,7 +3,8 @@
 An entry takes 8 bytes (position and length); segments and terms are run-length encoded. The log is
 append-only apart from tail truncations, so (segment, position) ascends with the index.
 
-A lost entry keeps its slot in that order with length 0, and is part of a hole. A patch, a file of repaired or
+A lost entry keeps its row in that order with length 0, and is part of a hole. The entries that the log has
+*skipped* share one such row, because a snapshot can skip millions. A patch, a file of repaired or
 rewritten entries (`patch.py`), fills holes without moving anything: its entries are in an overlay that is
 checked first. This module reads no files and verifies nothing.
 """
@@ -23,6 +24,7 @@ _Value = TypeVar("_Value")
 
 _FIRST: Final = itemgetter(0)
 _SECOND: Final = itemgetter(1)
+_THIRD: Final = itemgetter(2)
 
 PATCH: Final = 1 << 62
 """Patch files are numbered from here; a `FileLocation` holds that number as its segment."""
@@ -42,6 +44,14 @@ class Hole(NamedTuple):
 
     first: Index
     last: Index
+
+
+class _Skip(NamedTuple):
+    """The skipped entries [first, last], and the row of the columns that they share."""
+
+    first: Index
+    last: Index
+    row: int
 
 
 class PatchRun(NamedTuple):
@@ -106,6 +116,7 @@ class EntryIndex:
         "_patches",
         "_positions",
         "_segments",
+        "_skips",
         "_terms",
         "holes",
         "last_index",
@@ -127,6 +138,7 @@ class EntryIndex:
         self.last_index: Index = base
         self._positions = array("I")
         self._lengths = array("I")
+        self._skips: list[_Skip] = []
         self._segments: list[tuple[Index, int]] = []
         self._terms: list[tuple[Index, Term]] = [(base, term)]
         self._patches: list[PatchRun] = []
@@ -139,13 +151,32 @@ class EntryIndex:
     def first_index(self) -> Index:
         return Index(self._base + 1)
 
+    def _row(self, index: int) -> int:
+        """An entry's row in the columns."""
+        skips = self._skips
+        if not skips or index < skips[0].first:
+            return index - self._origin - 1
+        skip = skips[bisect_right(skips, index, key=_FIRST) - 1]
+        return skip.row + max(index - skip.last, 0)
+
+    def _index(self, row: int) -> Index:
+        """The first entry in a row of the columns."""
+        skips = self._skips
+        if not skips or row <= skips[0].row:
+            return Index(self._origin + 1 + row)
+        skip = skips[bisect_left(skips, row, key=_THIRD) - 1]
+        return Index(skip.last + row - skip.row)
+
     def begin_before(self, base: Index, term: Term) -> None:
         """Move the base back to `base`. The added entries are a hole until they are fetched."""
         known = self._base
         assert base < known
         count = known - base
-        self._positions[: known - self._origin] = _zeros(count)
-        self._lengths[: known - self._origin] = _zeros(count)
+        dropped = known - self._origin
+        self._positions[:dropped] = _zeros(1)
+        self._lengths[:dropped] = _zeros(1)
+        later_skips = [skip._replace(row=skip.row - dropped + 1) for skip in self._skips]
+        self._skips = [_Skip(Index(base + 1), known, 0), *later_skips]
         self._origin = base
         self._segments.insert(0, (Index(base + 1), NO_SEGMENT))
         unknown = [(Index(base + 1), Term(0))] if count > 1 else []
@@ -156,10 +187,16 @@ class EntryIndex:
     def drop_through(self, base: Index, term: Term) -> None:
         """Drop the entries up to and including `base`."""
         assert self._base <= base <= self.last_index
-        dropped = base - self._origin
-        if 8 * dropped >= len(self._positions):
+        dropped = self._row(base + 1)
+        reaches_skip = bool(self._skips) and self._skips[0].first <= base
+        if reaches_skip or 8 * dropped >= len(self._positions):
             del self._positions[:dropped]
             del self._lengths[:dropped]
+            self._skips = [
+                _Skip(max(skip.first, Index(base + 1)), skip.last, skip.row - dropped)
+                for skip in self._skips
+                if skip.last > base
+            ]
             self._origin = base
         self._segments = _from(self._segments, Index(base + 1), self.last_index)
         self._terms = [(base, term), *_from(self._terms, Index(base + 1), self.last_index)]
@@ -183,14 +220,34 @@ class EntryIndex:
     def bytes_in(self, first: Index, last: Index) -> int:
         """The size of entries [first, last], which must all be in one segment or one patch."""
         patched = self._patched(first)
-        lengths, at = (self._lengths, first - self._origin - 1)
-        if patched is not None:
-            lengths, at = patched[0].lengths, patched[1]
-        return sum(lengths[at : at + last - first + 1])
+        if patched is None:
+            return sum(self._lengths[self._row(first) : self._row(last) + 1])
+        run, at = patched
+        return sum(run.lengths[at : at + last - first + 1])
+
+    def unskipped(self, first: Index, last: Index) -> list[Hole]:
+        """The parts of [first, last] that were written to segments. `Hole` is only the type of a range here."""
+        parts = []
+        for skip in self._skips:
+            if skip.first <= last and first <= skip.last:
+                parts.append(Hole(first, Index(skip.first - 1)))
+                first = Index(skip.last + 1)
+        parts.append(Hole(first, last))
+        return [part for part in parts if part.first <= part.last]
+
+    def in_segments(self, first: Index, last: Index) -> dict[Index, FileLocation]:
+        """Where those of the entries [first, last] are that a segment has."""
+        found = {}
+        for part in self.unskipped(first, last):
+            for index in map(Index, range(part.first, part.last + 1)):
+                if length := self._lengths[self._row(index)]:
+                    segment, position = self.order(index)
+                    found[index] = FileLocation(segment, position, length)
+        return found
 
     def forget_locations(self, first: Index, last: Index) -> None:
         """Clear the segment locations of entries [first, last], which are lost or in patches."""
-        at, stop = first - self._origin - 1, last - self._origin
+        at, stop = self._row(first), self._row(last) + 1
         self._lengths[at:stop] = _zeros(stop - at)
 
     def append(self, term: Term, segment: int, position: int, length: int) -> None:
@@ -209,10 +266,19 @@ class EntryIndex:
         first = Index(self.last_index + 1)
         if first <= last:
             self.append(Term(0), segment, position, 0)
-            self._positions += array("I", [position]) * (last - first)
-            self._lengths += _zeros(last - first)
+            self._skips.append(_Skip(first, last, len(self._positions) - 1))
             self.last_index = last
             self._add_hole(Hole(first, last))
+
+    def move_skipped(self, first: Index, segment: int, position: int) -> None:
+        """Give a later place in the order to the entries from `first` on, which must all be skipped."""
+        while self._segments and self._segments[-1][0] >= first:
+            self._segments.pop()
+        if not self._segments or self._segments[-1][1] != segment:
+            self._segments.append((first, segment))
+        for row in range(self._row(first), len(self._positions)):
+            assert not self._lengths[row], "only skipped entries move"
+            self._positions[row] = position
 
     def lose(self, first: Index, last: Index) -> None:
         """Turn the stored entries [first, last] into a hole."""
@@ -286,9 +352,14 @@ class EntryIndex:
     def truncate(self, start: Index) -> None:
         """Drop the entries from `start` on."""
         assert start > self._base, "what a snapshot covers is never discarded"
-        keep = start - 1 - self._origin
         if start > self.last_index:
             return
+        keep = self._row(start - 1) + 1
+        self._skips = [
+            skip._replace(last=min(skip.last, Index(start - 1)))
+            for skip in self._skips
+            if skip.first < start
+        ]
         del self._positions[keep:]
         del self._lengths[keep:]
         while self._segments and self._segments[-1][0] >= start:
@@ -320,17 +391,17 @@ class EntryIndex:
 
     def location(self, index: Index) -> FileLocation | None:
         """Where an entry is stored; None if it is out of range or lost."""
-        ordinal = index - self._origin - 1
         if not self._base < index <= self.last_index:
             return None
         patched = self._patched(index) if self._patches else None
         if patched is not None:
             run, at = patched
             return FileLocation(run.file, run.positions[at], run.lengths[at])
-        if not self._lengths[ordinal]:
+        row = self._row(index)
+        if not self._lengths[row]:
             return None
-        segment, position = self.order(index)
-        return FileLocation(segment, position, self._lengths[ordinal])
+        run_at = bisect_right(self._segments, index, key=_FIRST) - 1
+        return FileLocation(self._segments[run_at][1], self._positions[row], self._lengths[row])
 
     def is_lost(self, index: Index) -> bool:
         return any(hole.first <= index <= hole.last for hole in self.holes)
@@ -338,7 +409,7 @@ class EntryIndex:
     def order(self, index: Index) -> tuple[int, int]:
         """An entry's original (segment, position), which is ordered even if it is now lost."""
         run = bisect_right(self._segments, index, key=_FIRST) - 1
-        return self._segments[run][1], self._positions[index - self._origin - 1]
+        return self._segments[run][1], self._positions[self._row(index)]
 
     def byte_ranges(self, first: Index, last: Index) -> list[ByteRange]:
         """Where entries [first, last] were written to segments, and where they are in patches."""
@@ -363,14 +434,20 @@ class EntryIndex:
             return None
         low, high = ordinals
         ordinal = bisect_right(self._positions, position, low, high) - 1
-        return Index(self._origin + 1 + ordinal) if ordinal >= low else None
+        return self._index(ordinal) if ordinal >= low else None
 
     def containing(self, file: int, positions: Sequence[int]) -> Iterator[tuple[int, int]]:
         """The index and position of the entry around each of these ascending positions of batches."""
         if file < PATCH:
             ordinals = self._ordinals_in(file)
             assert ordinals is not None, "a batch is part of an entry"
-            return _containing(positions, self._origin + 1, self._positions, *ordinals)
+            low, high = ordinals
+            index_of_row_0 = self._index(low) - low
+            if self._index(high - 1) == index_of_row_0 + high - 1:
+                return _containing(positions, index_of_row_0, self._positions, low, high)
+            # The segment has skipped entries, so its rows are not consecutive indexes.
+            rows = _containing(positions, 0, self._positions, low, high)
+            return ((self._index(row), start) for row, start in rows)
         parts = []
         for first, _, _, starts, lengths in sorted(self._by_file[file], key=_FIRST):
             low = bisect_left(positions, starts[0])
@@ -387,9 +464,7 @@ class EntryIndex:
         if self._positions[begin] + self._lengths[begin] <= start:
             begin += 1
         over = bisect_left(self._positions, stop, low, high)
-        return (
-            (Index(self._origin + 1 + begin), Index(self._origin + over)) if begin < over else None
-        )
+        return (self._index(begin), self._index(over - 1)) if begin < over else None
 
     def _ordinals_in(self, segment: int) -> tuple[int, int] | None:
         """Where a segment's entries start and stop in the columns, or None if it has none."""
@@ -398,14 +473,14 @@ class EntryIndex:
         if run == len(runs) or runs[run][1] != segment:
             return None
         stop = runs[run + 1][0] if run + 1 < len(runs) else self.last_index + 1
-        return runs[run][0] - self._origin - 1, stop - self._origin - 1
+        return self._row(runs[run][0]), self._row(stop - 1) + 1
 
     def end_in(self, segment: int) -> int:
         """The position after the last entry of a segment, which must hold entries."""
         run = bisect_left(self._segments, segment, key=_SECOND)
         next_run = run + 1
         end = self._segments[next_run][0] if next_run < len(self._segments) else self.last_index + 1
-        ordinal = end - self._origin - 2
+        ordinal = self._row(end - 1)
         return self._positions[ordinal] + self._lengths[ordinal]
 
     def _index_in_patch(self, file: int, position: int) -> Index | None:
@@ -419,7 +494,7 @@ class EntryIndex:
         if not self._segments or self._segments[-1][1] != segment:
             return EntryRun(Index(self.last_index + 1), [], array("I"), array("I"))
         first = self._segments[-1][0]
-        low = first - self._origin - 1
+        low = self._row(first)
         at = bisect_right(self._terms, first, key=_FIRST) - 1
         terms = [(max(start, first), term) for start, term in self._terms[at:]]
         return EntryRun(first, terms, self._positions[low:], self._lengths[low:])

@@ -24,13 +24,14 @@ installation of a peer's snapshot, and `arrival` rises each time that a partitio
 
 Rule 1. An index is used only if it verifies, links to the preceding log, and its last unit header
         is in the segment, ending exactly where the next segment continues.
-Rule 2. An index is never synced, never required, and never a reason to delete anything: without it
+Rule 2. It is not used if its reset keeps the log (`resets.py`), because it lacks the entries before that.
+Rule 3. An index is never synced, never required, and never a reason to delete anything: without it
         the segment is scanned. Corruption under a valid index is detected on read.
 """
 
 import sys
 from array import array
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from struct import Struct
@@ -123,19 +124,19 @@ def encode(
         run.positions.tobytes(),
         run.lengths.tobytes(),
     ]
-    for column in columns:
-        parts.append(
-            _PARTITION.pack(column.queue, column.partition, len(column.bases), column.arrival)
-        )
-        parts += [
-            values.tobytes()
-            for values in (column.bases, column.counts, column.positions, column.lengths)
-        ]
-    data = b"".join(parts)
+    data = b"".join([*parts, *encode_batches(columns)])
     return data + CHECKSUM.pack(xxh3_64_intdigest(data, seed_of(incarnation, sequence)))
 
 
-class _FieldReader:
+def encode_batches(runs: Sequence[BatchRun]) -> Iterator[bytes]:
+    """The table of each partition, as `FieldReader.batches` reads it."""
+    for run in runs:
+        yield _PARTITION.pack(run.queue, run.partition, len(run.bases), run.arrival)
+        for column in (run.bases, run.counts, run.positions, run.lengths):
+            yield column.tobytes()
+
+
+class FieldReader:
     """Reads the fields of a verified file in order."""
 
     def __init__(self, data: bytes) -> None:
@@ -159,6 +160,18 @@ class _FieldReader:
         values.frombytes(self.bytes(count * values.itemsize))
         return values
 
+    def batches(self) -> BatchRun:
+        queue, partition, count, arrival = self.struct(_PARTITION)
+        return BatchRun(
+            queue=QueueId(queue),
+            partition=Partition(partition),
+            bases=self.array("Q", count),
+            counts=self.array("I", count),
+            positions=self.array("I", count),
+            lengths=self.array("I", count),
+            arrival=arrival,
+        )
+
 
 def decode(data: bytes, *, sequence: int, incarnation: int) -> SealedIndex:
     """The inverse of `encode`.
@@ -169,14 +182,14 @@ def decode(data: bytes, *, sequence: int, incarnation: int) -> SealedIndex:
     expected = xxh3_64_intdigest(body, seed_of(incarnation, sequence))
     if len(body) < _HEAD.size or checksum != CHECKSUM.pack(expected):
         raise Corrupted(f"the index of segment {sequence} fails its checksum")
-    cursor = _FieldReader(body)
+    cursor = FieldReader(body)
     try:
         return _decode(cursor, cursor.struct(_HEAD))
     except StructError as error:
         raise Corrupted(f"the index of segment {sequence} is too short") from error
 
 
-def _decode(cursor: _FieldReader, head: Sequence[object]) -> SealedIndex:
+def _decode(cursor: FieldReader, head: Sequence[object]) -> SealedIndex:
     magic, version, _, last, *numbers = head
     truncate_from, first_index, entries, terms, partitions, reset_bytes = numbers
     if magic != _MAGIC or version != FORMAT_VERSION or not isinstance(last, bytes):
@@ -195,39 +208,27 @@ def _decode(cursor: _FieldReader, head: Sequence[object]) -> SealedIndex:
         positions=cursor.array("I", entries),
         lengths=cursor.array("I", entries),
     )
-    columns = []
-    for _ in range(partitions):
-        queue, partition, count, arrival = cursor.struct(_PARTITION)
-        columns.append(
-            BatchRun(
-                QueueId(queue),
-                Partition(partition),
-                cursor.array("Q", count),
-                cursor.array("I", count),
-                cursor.array("I", count),
-                cursor.array("I", count),
-                arrival,
-            )
-        )
     return SealedIndex(
         last=UnitHeader._make(HEADER.unpack(last)),
         voided=TailDiscard(reset, Index(truncate_from)),
         entries=run,
-        batches=tuple(columns),
+        batches=tuple(cursor.batches() for _ in range(partitions)),
     )
 
 
 def save(disk: Disk, directory: str, sequence: int, data: bytes) -> None:
     """Write the index beside its segment. It is optional, so disk errors are ignored."""
-    name = index_name(sequence)
+    save_as(disk, directory, index_name(sequence), data)
+
+
+def save_as(disk: Disk, directory: str, name: str, data: bytes) -> None:
+    """Write an index file of any kind, without a sync, and ignore disk errors."""
     path = f"{directory}/{name}"
-    try:
+    with suppress(OSError):
         if name in disk.names(directory):
             disk.remove(path)
         with closing(disk.open(path, create=True)) as file:
             file.write(0, (data,))
-    except OSError:
-        pass
 
 
 def seal(disk: Disk, directory: str, sequence: int) -> None:

@@ -17,6 +17,8 @@ Rules
 4.  Queued writes are already part of the log. `pending` holds their entries, except discarded ones.
 5.  A file is extended with zeros before a unit is written past its end. If the disk has no space for
     that, no part of the unit has been written: it stays queued, unacknowledged, and is retried.
+6.  A reset that keeps the log gets a segment of its own, which compaction can pack without copying anything
+    (`resets.py`). An idle log begins the next segment with two marks, so that packing need not wait for a write.
 """
 
 import errno
@@ -41,6 +43,7 @@ from raftq.storage.append import AppendedState, state_after
 from raftq.storage.index_file import TailDiscard
 from raftq.storage.reading import LogFiles
 from raftq.storage.recovery import RecoveredLog
+from raftq.storage.replay import ResetPlace
 from raftq.storage.segment import SEGMENT_HEADER_BYTES, segment_name
 from raftq.storage.sizes import Sizes
 from raftq.storage.spare import PreparedSegment, SpareSegment
@@ -99,15 +102,20 @@ class LogWriter:
         """Too little free space for new messages. Commands that free space are still written."""
         self.is_pressed = False
         """So little free space that history must be compacted, whatever its age."""
+        self.is_critical = False
+        """Half of the reserve is gone too. The rest is for acks and compaction, not for fetching history."""
         self.shortage: str | None = None
         """Why writes are paused (no disk space, no descriptor), or None."""
         self._paused_at = Micros(0)
         self._file_bytes = 0
         """The newest segment's file is at least this long."""
         self._next_segment: PreparedSegment | None = None
-        self._wants_roll = False
         self.synced_segment = 0
         """The newest segment in which a unit has been synced since the log was opened."""
+        self.marked_segment = 0
+        """The newest segment with a unit that a restart would know to be synced; 0 if not known yet."""
+        self._first_number = appender.number + 1
+        """The first unit that this writer has written, or will write, to the newest segment."""
         self.syncs = 0
         self.on_sync: Callable[[int], None] = lambda _micros: None
         """Called with the duration of each completed sync, in microseconds."""
@@ -137,8 +145,8 @@ class LogWriter:
         """The number of the newest unit that is not a mark."""
         self._marked = (0, Index(0))
         """synced_through and commit index as the newest unit states them."""
-        self._syncing: tuple[int, WriteSeq, int, Index] | None = None
-        """The unit number, write sequence, byte count and commit index that the sync in flight covers."""
+        self._syncing: tuple[int, WriteSeq, int, tuple[int, Index]] | None = None
+        """The unit number, write sequence, byte count and `_marked` that the sync in flight covers."""
         self._sync_started = Micros(0)
         self._last_sync = self._segment_began = clock.monotonic()
         self._large_bytes = 0
@@ -149,11 +157,18 @@ class LogWriter:
         """The latest time for the next call of `tick`."""
         self._failed = False
         self._closed = False
+        self._wants_roll = self._has_keeping_reset
 
     @property
     def tail(self) -> tuple[int, int]:
         """The sequence of the segment being written, and how many bytes of it are written."""
         return self._appender.sequence, self._appender.position
+
+    @property
+    def _has_keeping_reset(self) -> bool:
+        """Whether the newest segment is to be closed under rule 6."""
+        resets = self._contents.keeping_resets
+        return bool(resets) and resets[-1].segment == self._appender.sequence
 
     # --- Writing ------------------------------------------------------------------------------
 
@@ -194,7 +209,12 @@ class LogWriter:
         if write.reset is not None:
             assert not write.truncate_from, "a write resets or truncates"
             self.pending.clear()
-            self._contents.reset(write.reset)
+            commit_index, commit_chain = self._commit
+            segment, position = self.tail  # `_put` corrects these.
+            place = ResetPlace(segment, position, commit_index, commit_chain)
+            self._contents.reset(write.reset, place)
+            if self._has_keeping_reset:
+                self.roll_soon()
             return encode_reset(write.reset)
         start = write.truncate_from
         assert start > self._contents.base.index, "what a snapshot covers is not discarded"
@@ -210,7 +230,9 @@ class LogWriter:
         ):
             return False
         must_roll = self._wants_roll or not self._appender.fits(queued.size)
-        if (must_roll and not self._roll(queued)) or not self._allocate(queued.size):
+        if (must_roll and not self._roll(discards=queued.control > 0)) or not self._allocate(
+            queued.size
+        ):
             return False
         self.shortage = None
         return True
@@ -264,6 +286,8 @@ class LogWriter:
             self._sync()  # First, so that the disk works while the entries are indexed.
         if write.reset is not None:
             self._voided.note_reset(write.reset)
+            if self._contents.place_reset(write.reset.index, self._appender.sequence, position):
+                self.roll_soon()
         elif write.truncate_from:
             self._voided.note_truncate(write.truncate_from)
         position += control_bytes
@@ -329,7 +353,7 @@ class LogWriter:
         if self._syncing is not None or self._failed or appender.number == self._synced_number:
             return
         assert appender.file is not None
-        self._syncing = (appender.number, appender.state.write_seq, self._unsynced, self._marked[1])
+        self._syncing = (appender.number, appender.state.write_seq, self._unsynced, self._marked)
         self._sync_started = self._clock.monotonic()
         if self.deadline == NEVER:
             self.deadline = Micros(self._sync_started + IDLE_MARK_MICROS)
@@ -339,7 +363,7 @@ class LogWriter:
         if self._closed or self._failed:
             return
         assert self._syncing is not None, "a sync completed that was never requested"
-        number, seq, size, committed = self._syncing
+        number, seq, size, (synced_through, committed) = self._syncing
         self._syncing = None
         if error is not None:
             self.fail(error)
@@ -348,6 +372,8 @@ class LogWriter:
         self._synced_number = number
         self.synced_commit_index = max(self.synced_commit_index, committed)
         self.synced_segment = self._appender.sequence
+        if synced_through >= self._first_number:
+            self.marked_segment = self._appender.sequence
         self._unsynced -= size
         self._last_sync = self._clock.monotonic()
         self.on_sync(self._last_sync - self._sync_started)
@@ -371,8 +397,8 @@ class LogWriter:
         """Start a small segment with the next write, so that the current one can be compacted."""
         self._wants_roll = self._appender.position > SEGMENT_HEADER_BYTES
 
-    def _roll(self, first: _QueuedWrite) -> bool:
-        """Switch to the next segment, which starts with `first`; False if that must wait."""
+    def _roll(self, *, discards: bool) -> bool:
+        """Switch to the next segment, whose first unit `discards` entries or not; False if that must wait."""
         appender = self._appender
         if not self._may_roll():
             self._sync()
@@ -394,7 +420,7 @@ class LogWriter:
             self._pause_or_fail(error)
             return False
         self._next_segment, self._wants_roll, self._file_bytes = None, False, 0
-        if not first.control and not any(queued.control for queued in self._queue):
+        if not discards and not any(queued.control for queued in self._queue):
             # Otherwise the in-memory index already lacks entries that the segment still holds.
             self._save_index()
         else:
@@ -404,6 +430,7 @@ class LogWriter:
         appender.begin(file, sequence=prepared.sequence, segment_bytes=prepared.segment_bytes)
         self._segment_began = self._clock.monotonic()
         self._large_bytes = 0
+        self._first_number = appender.number + 1
         self._files.current(appender)
         return True
 
@@ -467,6 +494,7 @@ class LogWriter:
                 self._resume()
             free = self._disk.free_bytes()
             self.is_full = free < self._sizes.reserve_bytes or self.shortage is not None
+            self.is_critical = free < self._sizes.reserve_bytes // 2
             self.is_pressed = free < self._sizes.pressed_bytes
         is_idle = self._syncing is None and not self._queue
         idle_since = self._last_sync if is_idle else monotonic
@@ -474,6 +502,8 @@ class LogWriter:
             self.deadline = Micros(idle_since + IDLE_MARK_MICROS)
             return
         self.deadline = NEVER
+        if self._has_keeping_reset and not self.is_full and not self._roll(discards=False):
+            self.deadline = Micros(monotonic + IDLE_MARK_MICROS)  # The next segment is not ready.
         if self._wants_mark and self._allocate(0):
             self._append(
                 [], 0, flags=MARK, records=0, state=self._appender.state, commit=self._commit
@@ -491,6 +521,8 @@ class LogWriter:
     def _wants_mark(self) -> bool:
         """Whether a sync or a commit is not yet recorded in any unit."""
         synced, committed = self._marked
+        if self._contents.keeping_resets and synced < self._first_number:
+            return True  # Rule 6.
         return synced < self._last_write_number or committed < self._commit[0]
 
     @property

@@ -22,7 +22,7 @@ of another replica, segment or patch never verify.
 Rule 1. The entries' replicated content equals the peers'; their file layout is local. The corrupted
         segment is not modified.
 Rule 2. A patch is used only if it joins the hash chain at both ends: the next stored entry follows
-        from its last (or that is the log's end), and no earlier stored entry contradicts its first.
+        from its last (or that value is known otherwise), and no earlier stored entry contradicts its first.
         The chain value after a hole is this replica's own, so entries that join it are the lost
         ones, whichever peer sent them and whether or not they are committed.
 Rule 3. Holes (lost ranges) are filled backwards. A chunk [k, last] that joins at its end also proves the
@@ -68,6 +68,26 @@ def range_of(name: str) -> tuple[Index, Index] | None:
     if not (first.isdecimal() and last.isdecimal()):
         return None
     return Index(int(first)), Index(int(last))
+
+
+class PatchHeader(NamedTuple):
+    """The fixed part at the beginning of a patch."""
+
+    magic: bytes
+    version: int
+    incarnation: int
+    first: Index
+    last: Index
+    previous_chain: bytes
+    last_chain: bytes
+    body_bytes: int
+    body_checksum: int
+    checksum: int
+
+
+def parse_header(data: Buffer) -> PatchHeader:
+    """The unverified header at the start of `data`."""
+    return PatchHeader._make(_HEADER.unpack_from(data))
 
 
 class Patch(NamedTuple):
@@ -128,22 +148,20 @@ def read(file: ReadableFile, *, incarnation: int) -> Patch:
         raise Corrupted(f"{file.path} cannot be read: {error}") from error
     if len(data) < PATCH_HEADER_BYTES:
         raise Corrupted(f"{file.path} has {len(data)} bytes")
-    magic, version, owner, first, last, previous, last_chain, body_bytes, body_sum, checksum = (
-        _HEADER.unpack_from(data)
-    )
-    own = seed(incarnation, first)
-    body = memoryview(data)[PATCH_HEADER_BYTES : PATCH_HEADER_BYTES + body_bytes]
+    header = parse_header(data)
+    own = seed(incarnation, header.first)
+    body = memoryview(data)[PATCH_HEADER_BYTES : PATCH_HEADER_BYTES + header.body_bytes]
     if (
-        (magic, version, owner) != (_MAGIC, FORMAT_VERSION, incarnation)
-        or xxh3_64_intdigest(data[: PATCH_HEADER_BYTES - CHECKSUM.size], own) != checksum
-        or len(body) != body_bytes
-        or xxh3_64_intdigest(body, own) != body_sum
+        (header.magic, header.version, header.incarnation) != (_MAGIC, FORMAT_VERSION, incarnation)
+        or xxh3_64_intdigest(data[: PATCH_HEADER_BYTES - CHECKSUM.size], own) != header.checksum
+        or len(body) != header.body_bytes
+        or xxh3_64_intdigest(body, own) != header.body_checksum
     ):
         raise Corrupted(f"{file.path} fails its checksum")
-    entries = tuple(chained(body, previous, first=first, last=last))
-    if entries[-1].chain != last_chain:
+    entries = tuple(chained(body, header.previous_chain, first=header.first, last=header.last))
+    if entries[-1].chain != header.last_chain:
         raise Corrupted(f"{file.path} ends with a chain value that differs from its header")
-    return Patch(previous, entries)
+    return Patch(header.previous_chain, entries)
 
 
 def chained(body: memoryview, previous: bytes, *, first: Index, last: Index) -> Iterator[Entry]:

@@ -8,17 +8,19 @@ chain, because a hole may have been discarded and overwritten while its repair w
 """
 
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Protocol
 
 from raftq.env import Disk, File
 from raftq.errors import Corrupted
 from raftq.ids import Index
 from raftq.raft.entry import Entry, verify
+from raftq.storage import index_file, patch_index
 from raftq.storage.append import AppendedState
 from raftq.storage.index import PATCH, Hole
 from raftq.storage.listings import FileListings
-from raftq.storage.patch import Patch, encode, patch_name, range_of, read
+from raftq.storage.patch import PATCH_HEADER_BYTES, Patch, encode, patch_name, range_of, read
+from raftq.storage.patch_index import IndexedPatch, index_name_of, index_patch
 from raftq.storage.reading import LogFiles
 from raftq.storage.replay import LogContents
 from raftq.storage.small_file import TEMPORARY
@@ -45,6 +47,7 @@ class PatchStore:
         listings: FileListings,
         end: LogEnd,
         lost: Callable[[str], None],
+        indexed_bytes_min: int,
     ) -> None:
         self._disk = disk
         self._directory = directory
@@ -54,6 +57,7 @@ class PatchStore:
         self._listings = listings
         self._end = end
         self._lost = lost
+        self._indexed_bytes_min = indexed_bytes_min  # A smaller patch gets no index file.
         self._numbers = PATCH
         self._serial = 0
         self.closed = False
@@ -63,17 +67,74 @@ class PatchStore:
     def load(self) -> list[str]:
         """Use the stored patches that fit the log's hash chain. Returns a message for each invalid file."""
         problems = []
-        names = [name for name in self._disk.names(self._directory) if range_of(name)]
-        # Last first, because a later patch may supply the chain value that proves an earlier one.
-        for name in sorted(names, key=lambda name: range_of(name) or (), reverse=True):
+        stored = self._stored()
+        overlapping = _overlapping(stored)
+        for name in stored:
             try:
-                patch = self._read(name)
+                # Under an index, a corrupted patch would hide the one that has repaired a part of it.
+                self._load(name, trusts_index=name not in overlapping)
             except (Corrupted, OSError) as error:
                 problems.append(str(error))
-                continue
-            if self.joins(patch):
-                self._use(patch, name)
         return problems
+
+    def _load_preceding(self, added: Patch) -> None:
+        """Use the stored patches that could not be proved until `added` filled the entries after them."""
+        entries = self._contents.entries
+        proved_from = added.first
+        if not entries.is_lost(Index(proved_from - 1)):
+            return
+        for name, stored in self._stored().items():
+            reaches_hole = stored.first < proved_from <= stored.last + 1
+            if reaches_hole and entries.is_lost(Index(proved_from - 1)):
+                with suppress(Corrupted, OSError):  # Its entries are fetched instead.
+                    self._load(name, trusts_index=False)
+                if not entries.is_lost(stored.first):
+                    proved_from = stored.first
+
+    def _stored(self) -> dict[str, Hole]:
+        """The patch files and their ranges.
+
+        The last comes first, because a later patch may supply the chain value that proves an earlier one.
+        """
+        ranges = {name: range_of(name) for name in self._disk.names(self._directory)}
+        found = [(Hole(*indexes), name) for name, indexes in ranges.items() if indexes]
+        return {name: indexes for indexes, name in sorted(found, reverse=True)}
+
+    def _load(self, name: str, *, trusts_index: bool) -> None:
+        """Use as much of a stored patch as the log proves. Raises: Corrupted, OSError."""
+        indexed = self._read_index(name) if trusts_index else None
+        if indexed is not None and self._joins_whole(indexed):
+            self._contents.add_patch(self._number(name), indexed)
+            return
+        with closing(self._disk.open(f"{self._directory}/{name}")) as file:
+            patch = read(file, incarnation=self._incarnation)
+            header = file.read(0, PATCH_HEADER_BYTES)
+        if self.joins(patch):
+            self._use(patch, name, header=header)
+            return
+        # A reset may have cut the log within the patch. The part up to there is committed.
+        for reset in self._contents.keeping_resets:
+            if patch.first < reset.first_skipped <= patch.last:
+                committed = patch.entries[: reset.first_skipped - patch.first]
+                part = Patch(patch.previous_chain, committed)
+                if self.joins(part):
+                    self._contents.patch(self._number(name), part)
+
+    def _read_index(self, name: str) -> IndexedPatch | None:
+        path = f"{self._directory}/{name}"
+        try:
+            with closing(self._disk.open(index_name_of(path))) as file:
+                data = file.read(0, file.size())
+            with closing(self._disk.open(path)) as file:
+                return patch_index.load(data, file, self._incarnation)
+        except OSError:
+            return None
+
+    def _joins_whole(self, indexed: IndexedPatch) -> bool:
+        run = indexed.entries
+        return self.joins_after(run.last_index, indexed.last_chain) and self.joins_before(
+            run.first_index, indexed.previous_chain
+        )
 
     def _read(self, name: str) -> Patch:
         with closing(self._disk.open(f"{self._directory}/{name}")) as file:
@@ -98,6 +159,8 @@ class PatchStore:
         """Whether the log after `last` follows from this chain value."""
         if last == self._end.newest.last_index:
             return chain == self._end.newest.last_chain
+        if (known := self._contents.known_chains.get(last)) is not None:
+            return chain == known
         try:
             entry = self._end.pending.get(Index(last + 1)) or self._files.entry(Index(last + 1))
         except Corrupted:
@@ -139,8 +202,9 @@ class PatchStore:
         except OSError:
             done(False)
             return
+        vectors = encode(patch, self._incarnation)
         try:
-            file.write(0, encode(patch, self._incarnation))
+            file.write(0, vectors)
         except OSError:
             self._give_up(file, temporary)
             done(False)
@@ -164,7 +228,8 @@ class PatchStore:
             file.close()
             self._disk.sync_directory(self._directory)
             lost = self._lost_entries()
-            self._use(patch, name)
+            self._use(patch, name, header=bytes(vectors[0]))
+            self._load_preceding(patch)
             self.repaired_entries += lost - self._lost_entries()
             done(True)
 
@@ -177,11 +242,21 @@ class PatchStore:
         file.close()
         self._disk.remove(temporary)
 
-    def _use(self, patch: Patch, name: str) -> None:
+    def _use(self, patch: Patch, name: str, *, header: bytes) -> None:
+        """Read from a verified patch that joins the log, and save its index file."""
+        indexed = index_patch(patch, self._contents.entries.first_index)
+        self._contents.add_patch(self._number(name), indexed)
+        is_whole_file = indexed.entries.first_index == patch.first
+        if is_whole_file and sum(indexed.entries.lengths) >= self._indexed_bytes_min:
+            data = patch_index.encode(indexed, header, self._incarnation)
+            index_file.save_as(self._disk, self._directory, index_name_of(name), data)
+
+    def _number(self, name: str) -> int:
+        """Give a patch the file number by which the log's index knows it."""
         number = self._numbers
         self._numbers += 1
         self._files.patch_names[number] = name
-        self._contents.patch(number, patch)
+        return number
 
     def in_use(self) -> list[Hole]:
         """The ranges that are read from patches. `Hole` is only the type of a range here: none is lost."""
@@ -210,3 +285,15 @@ class PatchStore:
             assert location is not None
             found[part] = self._files.patch_names[location.segment]
         return found
+
+
+def _overlapping(stored: dict[str, Hole]) -> set[str]:
+    """The patches that share an entry with another."""
+    found: set[str] = set()
+    furthest_name, furthest_last = "", 0
+    for name in sorted(stored, key=stored.__getitem__):
+        if stored[name].first <= furthest_last:
+            found.update((name, furthest_name))
+        if stored[name].last > furthest_last:
+            furthest_name, furthest_last = name, stored[name].last
+    return found

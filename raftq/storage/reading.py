@@ -182,7 +182,7 @@ class LogFiles:
         return location, self._read(location.segment, location.position, location.position + length)
 
     def _stated_chain(self, index: Index) -> bytes | None:
-        """The unverified chain value at `index`, from its entry or else from a snapshot."""
+        """The unverified chain value at `index`, from its entry if that is stored."""
         # `base` is the entry before the first stored one.
         base, snapshot = self._contents.base, self._snapshots.newest
         if index == base.index:
@@ -190,7 +190,9 @@ class LogFiles:
         fields = self._header(index)
         if fields is not None:
             return bytes(fields[10])
-        return snapshot.chain if snapshot is not None and index == snapshot.index else None
+        if snapshot is not None and index == snapshot.index:
+            return snapshot.chain
+        return self._contents.known_chains.get(index)
 
     def chain(self, index: Index) -> bytes | None:
         """The verified chain value at `index`; None if the entry is not stored or is lost.

@@ -9,7 +9,7 @@ records the commit index at its time, the *commit mark*. A spare is a preallocat
  4. Classify any break as a torn tail, corruption or lost durable state (`walk.py`).
  5. Replay the records (`replay.py`). A tail truncation at or below the commit mark is corruption.
  6. Take term, vote, log end and chain hash from the last retained unit; compare them with the replay.
- 7. Select the snapshot. One that is beyond the log or disagrees with its hash chain replaces the log.
+ 7. Select the snapshot. One that is beyond the log or disagrees with its hash chain is installed, by a reset.
  8. Copy the units after M to a new segment (temporary name, sync, rename, directory sync), and
     delete unfinished and unused files.
  9. Only now may the caller vote, acknowledge or report a last index.
@@ -55,7 +55,7 @@ from raftq.storage.small_file import TEMPORARY
 from raftq.storage.snapshots import SnapshotStore
 from raftq.storage.unit import HEADER as UNIT_HEADER
 from raftq.storage.unit import UnitHeader, encode_reset
-from raftq.storage.walk import Condition, LiveSegment, SegmentWalk, lay_out
+from raftq.storage.walk import Condition, LiveSegment, SegmentLayout, SegmentWalk, lay_out
 
 MEMBERS: Final = "members"
 """The first membership, as a small file."""
@@ -94,6 +94,7 @@ def create(
     boot: int,
     membership: Membership,
     segment_bytes: int,
+    keeps_history: bool = False,
 ) -> RecoveredLog:
     """Create an empty replica durably. An interrupted earlier creation is started over.
 
@@ -113,7 +114,7 @@ def create(
 
     _new_segment(disk, directory, appender, segment_bytes, write)
     _drop_temporaries(disk, directory, disk.names(directory))
-    contents = LogContents()
+    contents = LogContents(keeps_history=keeps_history)
     contents.reset(meta)
     state = appender.state
     return RecoveredLog(
@@ -142,6 +143,7 @@ class LogRecovery:
         boot: int,
         segment_bytes: int,
         progress: Progress | None = None,
+        keeps_history: bool = False,
     ) -> None:
         self._disk = disk
         self._progress = progress
@@ -156,7 +158,7 @@ class LogRecovery:
         self._snapshots = SnapshotStore(disk, directory, incarnation)
         self._missing: list[str] = []
         self._horizon = self._load_horizon()  # What compaction has removed.
-        self._replay = UnitReplay(self._horizon)
+        self._replay = UnitReplay(self._horizon, keeps_history=keeps_history)
 
     def run(self) -> RecoveredLog:
         """Recover the log. It is durable when this returns.
@@ -169,6 +171,7 @@ class LogRecovery:
             packed = () if self._horizon is None else self._horizon.packed
             layout = lay_out(self._files, self._incarnation, packed)
             replay = self._replay
+            self._rewind(layout)
             walk = SegmentWalk(layout, replay, boot=self._boot, indexes=self)
             walk.run()
             self._check_newest_segment(walk)
@@ -176,6 +179,7 @@ class LogRecovery:
             self._snapshots.scan()
             self._rename_used_spares(walk)
             appender = self._rewrite_tail(walk)
+            self._undo_useless_rewind()
             if walk.durable is not None and walk.durable[0] in self._names:
                 index_file.seal(self._disk, self._directory, walk.durable[0])
             condition = walk.condition
@@ -208,6 +212,26 @@ class LogRecovery:
         except (Corrupted, OSError) as error:
             self._missing.append(str(error))
             return None
+
+    def _rewind(self, layout: SegmentLayout) -> None:
+        """Read the entries below the horizon's base too, if their messages may never have been copied."""
+        contents = self._replay.contents
+        oldest = layout.segments[0].header if layout.segments else None
+        if self._horizon is not None and oldest is not None and contents.keeps_history:
+            contents.start_at(self._horizon.rewound(oldest))
+
+    def _undo_useless_rewind(self) -> None:
+        """Return to the stored horizon if the log has no committed entry below its base."""
+        contents, stored = self._replay.contents, self._horizon
+        if stored is None or contents.horizon is stored or contents.base.index > stored.base.index:
+            return
+        entries = contents.entries
+        if (
+            entries.location(entries.first_index) is None
+            and stored.base.index <= entries.last_index
+        ):
+            contents.drop_through(stored.base)
+            contents.horizon = stored
 
     def _check_newest_segment(self, walk: SegmentWalk) -> None:
         """Detect a missing newest segment: an index file proves that a later segment existed."""
@@ -257,18 +281,24 @@ class LogRecovery:
                 data = file.read(0, file.size())
         except OSError:
             return None
-        return index_file.load(
+        sealed = index_file.load(
             data,
             segment.readable,
             sequence=segment.sequence,
             incarnation=self._incarnation,
             stop=segment.stop,
         )
+        reset = None if sealed is None else sealed.voided.reset
+        if reset is not None and self._replay.contents.may_keep_before(reset.index):
+            return None  # The index lacks the segment's entries before the reset.
+        return sealed
 
     def rebuild(self, segment: LiveSegment, last: UnitHeader) -> None:
         """Write a segment's missing or invalid index file."""
-        if not self._replay.problems:
-            contents = self._replay.contents
+        contents = self._replay.contents
+        # An index file would hide the entries that a reset has skipped.
+        has_skipped = 0 in contents.entries.run_of(segment.sequence).lengths
+        if not self._replay.problems and not has_skipped:
             data = index_file.encode(
                 sequence=segment.sequence,
                 incarnation=self._incarnation,
@@ -289,7 +319,7 @@ class LogRecovery:
                 self._files[segment.sequence].name = used
 
     def _rewrite_tail(self, walk: SegmentWalk) -> Appender:
-        """Copy the unsynced tail to a new segment, then reset the log if a snapshot replaces it."""
+        """Copy the unsynced tail to a new segment, then reset the log if it does not lead to its snapshot."""
         flags = AMNESIAC if walk.condition is Condition.AMNESIAC else 0  # Lost state stays flagged.
         appender = Appender(incarnation=self._incarnation, boot=self._boot, flags=flags)
         if walk.durable is not None:  # The last unit that is known to be synced, and its segment.
@@ -316,6 +346,7 @@ class LogRecovery:
                 self._replay.accept(appender.sequence, rewritten, body)
             winner = self._winning_snapshot(appender)
             if winner is not None:
+                self._replay.reset(winner, appender.sequence, appender.position)
                 state = appender.state
                 _append_reset(
                     appender,
@@ -327,15 +358,13 @@ class LogRecovery:
                     ),
                     synced_through=synced_through,
                 )
-                self._replay.contents.reset(winner)
-                self._replay.voided.note_reset(winner)
             appender.write_header()
 
         _new_segment(self._disk, self._directory, appender, self._segment_bytes, write)
         return appender
 
     def _winning_snapshot(self, appender: Appender) -> SnapshotMeta | None:
-        """The snapshot that replaces the log, if any (step 7)."""
+        """The snapshot that has to be installed, if any (step 7)."""
         contents, newest = self._replay.contents, self._snapshots.newest
         if newest is not None and newest.index >= contents.base.index:
             if newest.index > contents.entries.last_index:

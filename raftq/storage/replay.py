@@ -4,22 +4,25 @@ A segment consists of *units*, which are atomic appends (`unit.py`). Recovery fe
 order, which checks the log end in each header against the unit's records. The running log then keeps the
 resulting `LogContents` up to date.
 
-A *reset* restarts the log at a snapshot. A hole is a range of lost entries, and a patch is a file of repaired
+A *reset* continues the log after a snapshot, and may keep the entries before it (`resets.py`). A hole is a range of lost entries, and a patch is a file of repaired
 or compacted entries (`patch.py`). The horizon says what compaction has removed (`horizon.py`).
 """
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from raftq.errors import Corrupted
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, Term
-from raftq.raft.entry import ENTRY_HEADER_BYTES, GENESIS, HEADER, is_whole
+from raftq.raft.entry import ENTRY_HEADER_BYTES, GENESIS, HEADER
 from raftq.raft.membership import Membership
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage.batch_index import BatchIndex
 from raftq.storage.horizon import Horizon, Packed
-from raftq.storage.index import FILE_END, NO_SEGMENT, PATCH, EntryIndex
+from raftq.storage.index import FILE_END, NO_SEGMENT, PATCH, EntryIndex, FileLocation
 from raftq.storage.index_file import SealedIndex, TailDiscard
 from raftq.storage.patch import Patch
+from raftq.storage.patch_index import IndexedPatch, index_patch
+from raftq.storage.resets import KeepingReset
 from raftq.storage.segment import SegmentHeader
 from raftq.storage.unit import (
     RESET,
@@ -36,6 +39,15 @@ from raftq.storage.unit import (
 NO_BASE = SnapshotMeta(Index(0), Term(0), GENESIS, Micros(0), Membership(()))
 
 
+class ResetPlace(NamedTuple):
+    """Where a reset record is written, and what the log knew to be committed before it."""
+
+    segment: int
+    position: int
+    commit_index: Index
+    commit_chain: bytes
+
+
 @dataclass(slots=True)
 class LogContents:
     """The locations of all entries and batches that are neither discarded nor compacted away."""
@@ -43,7 +55,7 @@ class LogContents:
     entries: EntryIndex = field(default_factory=EntryIndex)
     batches: BatchIndex = field(default_factory=BatchIndex)
     base: SnapshotMeta = NO_BASE
-    """The entry before the first stored one: the last reset, or a later truncation point."""
+    """The entry before the first stored one: a reset that began the log, or a truncation point."""
     horizon: Horizon | None = None
     reset_index: Index = Index(0)  # noqa: RUF009 - a plain number.
     """The index of the last reset. The state machine starts there or later."""
@@ -53,6 +65,14 @@ class LogContents:
     """The number of resets, by which a long operation detects that the log was replaced."""
     gone: set[int] = field(default_factory=set)
     """Segments that are no longer read: their entries are in patches, or not stored at all."""
+    keeps_history: bool = False
+    """Whether the state machine reads messages from the entries before a snapshot, so that a reset keeps them."""
+    starts_at_reset: bool = False
+    """Whether `base` is a reset's, so that the log may have to be extended back."""
+    keeping_resets: list[KeepingReset] = field(default_factory=list)
+    """Those whose record is still in a segment, oldest first."""
+    known_chains: dict[Index, bytes] = field(default_factory=dict)
+    """Chain values that are known without their entry: at the ends of what a reset skips, and before each patch."""
 
     def start_at(self, horizon: Horizon) -> None:
         """Start the log at the horizon's base."""
@@ -60,25 +80,99 @@ class LogContents:
         self.base = horizon.base
         self.entries.reset(horizon.base.index, horizon.base.term)
 
-    def reset(self, meta: SnapshotMeta) -> None:
-        """Restart the log after a snapshot. A reset at or below the horizon's base is ignored."""
+    def may_keep_before(self, index: Index) -> bool:
+        """Whether a reset at `index` keeps the entries before it, if there are any."""
+        is_named = self.horizon is not None and index <= self.horizon.reset_index
+        return index > self.base.index and (self.keeps_history or is_named)
+
+    def reset(self, meta: SnapshotMeta, place: ResetPlace | None = None) -> None:
+        """Continue the log after a snapshot. A reset at or below the horizon's base is ignored.
+
+        Without a `place`, it begins a new log.
+        """
         horizon = self.horizon
         if horizon is not None and meta.index <= horizon.base.index:
             return
+        has_entries = self.entries.last_index > self.base.index
+        # A snapshot at or below the commit index replaces the log only if it is of another history.
+        is_same_history = place is not None and place.commit_index < meta.index
+        if place and is_same_history and has_entries and self.may_keep_before(meta.index):
+            self._skip_to_snapshot(meta, place)
+        else:
+            self._begin_at_snapshot(meta)
+        self.reset_index = meta.index
+        self.resets += 1
+
+    def _skip_to_snapshot(self, meta: SnapshotMeta, place: ResetPlace) -> None:
+        """Keep the committed entries, and make the rest up to the snapshot a hole."""
+        entries = self.entries
+        committed = max(self.base.index, min(place.commit_index, entries.last_index))
+        first_skipped = Index(committed + 1)
+        oldest_segment, _position = entries.order(max(committed, entries.first_index))
+        unconfirmed = entries.in_segments(first_skipped, min(entries.last_index, meta.index))
+        self.truncate(first_skipped)
+        entries.skip_to(meta.index, place.segment, place.position)
+        if committed == place.commit_index:
+            self.known_chains[committed] = place.commit_chain
+        self.known_chains[meta.index] = meta.chain
+        self.base = self.base._replace(membership=meta.membership)
+        self.keeping_resets.append(
+            KeepingReset(
+                first_skipped=first_skipped,
+                index=meta.index,
+                oldest_segment=oldest_segment,
+                segment=place.segment,
+                unconfirmed=unconfirmed,
+            )
+        )
+
+    def _begin_at_snapshot(self, meta: SnapshotMeta) -> None:
         self.base = meta
+        self.starts_at_reset = True
         self.entries.reset(meta.index, meta.term)
         self.batches.clear()
         self.gone.clear()
-        self.reset_index = meta.index
+        self.keeping_resets.clear()
+        self.known_chains.clear()
         self.not_whole_through = Index(0)
-        self.resets += 1
-        if horizon is not None and meta.index == horizon.reset_index:
-            self.begin_before(horizon.base)
+        if self.horizon is not None and meta.index <= self.horizon.reset_index:
+            self.begin_before(self.horizon.base)
+
+    def place_reset(self, index: Index, segment: int, position: int) -> bool:
+        """Record where the reset at `index` was written in the end. Returns whether it has kept the log."""
+        for reset in self.keeping_resets:
+            if reset.index == index:
+                reset.segment = segment
+                first_skipped = max(reset.first_skipped, self.entries.first_index)
+                self.entries.move_skipped(first_skipped, segment, position)
+                return True
+        return False
+
+    def unconfirmed(self) -> dict[Index, FileLocation]:
+        """The entries that resets have set aside and that are still missing, ascending."""
+        return {
+            index: location
+            for reset in self.keeping_resets
+            for index, location in reset.unconfirmed.items()
+            if self.entries.is_lost(index)
+        }
+
+    def discard_unconfirmed(self, start: Index) -> None:
+        """Give up an unconfirmed entry that the hash chain contradicts, and those that were built on it."""
+        for reset in self.keeping_resets:
+            if start in reset.unconfirmed:
+                reset.unconfirmed = {
+                    index: location
+                    for index, location in reset.unconfirmed.items()
+                    if index < start
+                }
 
     def begin_before(self, base: SnapshotMeta) -> None:
         """Extend the log back to `base`. The added entries are a hole until they are fetched."""
         self.entries.begin_before(base.index, base.term)
+        self.known_chains[self.base.index] = self.base.chain
         self.base = base
+        self.starts_at_reset = False
         self.gone.add(NO_SEGMENT)
 
     def drop_through(self, base: SnapshotMeta) -> None:
@@ -86,7 +180,12 @@ class LogContents:
         self.batches.forget(self.entries.byte_ranges(self.entries.first_index, base.index))
         self.entries.drop_through(base.index, base.term)
         self.base = base
+        self.starts_at_reset = False
         self.gone.intersection_update(segment for _, segment in self.entries.runs())
+        self.keeping_resets = [each for each in self.keeping_resets if each.index > base.index]
+        self.known_chains = {
+            index: chain for index, chain in self.known_chains.items() if index > base.index
+        }
 
     def pack(self, segment: int, first: Index, last: Index) -> None:
         """Record that a segment's entries [first, last] are now read from patches."""
@@ -94,12 +193,16 @@ class LogContents:
         if first <= last:
             self.entries.forget_locations(first, last)
         self.gone.add(segment)
+        self.keeping_resets = [each for each in self.keeping_resets if each.segment != segment]
 
     def truncate(self, start: Index) -> None:
         # An old truncate record may reach below the horizon's base; ignore that part.
         start = max(start, Index(self.base.index + 1))
         self.batches.truncate(self.entries.byte_ranges(start, self.entries.last_index))
         self.entries.truncate(start)
+        self.known_chains = {
+            index: chain for index, chain in self.known_chains.items() if index < start
+        }
 
     def lose(self, first: Index, last: Index) -> None:
         """Turn the corrupted entries [first, last] into a hole."""
@@ -110,16 +213,18 @@ class LogContents:
 
     def patch(self, file: int, patch: Patch) -> None:
         """Read the entries of a verified patch from file number `file`."""
-        first = max(patch.first, self.entries.first_index)
-        run, entries = patch.run(file).cut(first, patch.last), patch.entries[first - patch.first :]
-        heads = zip((entry.vectors[0] for entry in entries), run.positions, strict=True)
+        self.add_patch(file, index_patch(patch, self.entries.first_index))
+
+    def add_patch(self, file: int, indexed: IndexedPatch) -> None:
+        """Read a patch's entries from file number `file`. They must all be above the base."""
+        run = indexed.entries._replace(file=file)
         # Forget the segment's copies. Otherwise a corrupted batch would reappear when the patch
         # drops its body, also after a restart, since the index file does not record corruption.
-        self.batches.patch(file, heads, self.entries.byte_ranges(first, patch.last))
+        replaced = self.entries.byte_ranges(run.first_index, run.last_index)
+        self.batches.add_patch(file, indexed.batches, replaced)
         self.entries.patch(run)
-        if patch.last > self.not_whole_through:
-            packed = next((each.index for each in reversed(entries) if not is_whole(each)), 0)
-            self.not_whole_through = Index(max(self.not_whole_through, packed))
+        self.known_chains[Index(run.first_index - 1)] = indexed.previous_chain
+        self.not_whole_through = max(self.not_whole_through, indexed.not_whole_through)
 
     def is_lost(self, queue: QueueId, partition: Partition, offset: Offset) -> bool:
         """Whether the missing batch at `offset` may be in a hole."""
@@ -159,8 +264,8 @@ class LogContents:
 class UnitReplay:
     """Applies valid units to `contents`. Errors are collected in `problems`, not raised."""
 
-    def __init__(self, horizon: Horizon | None = None) -> None:
-        self.contents = LogContents()
+    def __init__(self, horizon: Horizon | None = None, *, keeps_history: bool = False) -> None:
+        self.contents = LogContents(keeps_history=keeps_history)
         if horizon is not None:
             self.contents.start_at(horizon)
         self.problems: list[str] = []
@@ -218,11 +323,7 @@ class UnitReplay:
                 if record.kind == TRUNCATE:
                     self._truncate(decode_truncate(record.data), header.number)
                 elif record.kind == RESET:
-                    meta = decode_reset(record.data)
-                    self.contents.reset(meta)
-                    self.voided.note_reset(meta)
-                    self._last_chain = meta.chain
-                    self._after_gap = False
+                    self.reset(decode_reset(record.data), segment, header.position)
                 elif record.kind < TRUNCATE:
                     self._entry(record, segment, position + record.offset, header)
                 else:
@@ -232,6 +333,14 @@ class UnitReplay:
             self._after_gap = True
         self._compare(segment, header)
         self._note_mark(header)
+
+    def reset(self, meta: SnapshotMeta, segment: int, position: int) -> None:
+        """Apply the reset record of the unit at `position`."""
+        place = ResetPlace(segment, position, self.commit_index, self.commit_chain)
+        self.contents.reset(meta, place)
+        self.voided.note_reset(meta)
+        self._last_chain = meta.chain
+        self._after_gap = False
 
     def _note_mark(self, header: UnitHeader) -> None:
         """Keep the highest commit index that a unit has recorded."""

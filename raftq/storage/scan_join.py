@@ -12,10 +12,11 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import cast
 
+from raftq.ids import Index
 from raftq.raft.entry import HEADER, Buffer
 from raftq.storage.batch_index import BatchIndex
 from raftq.storage.horizon import Horizon
-from raftq.storage.index import ByteRange, EntryIndex
+from raftq.storage.index import ByteRange, EntryIndex, FileLocation
 from raftq.storage.replay import LogContents, UnitReplay
 from raftq.storage.segment import SEGMENT_HEADER_BYTES, FoundUnit, UnitScanner
 from raftq.storage.summaries import SegmentSummary, UnitRun
@@ -84,6 +85,14 @@ class SpanIndex:
     def byte_ranges(self, _first: int, _last: int) -> list[ByteRange]:
         """Return no ranges, because a replay uses them only to drop batches from their index."""
         return []
+
+    def order(self, index: int) -> tuple[int, int]:
+        span = self.find(index)
+        return (span.segment, span.position) if span else (0, 0)
+
+    def in_segments(self, _first: int, _last: int) -> dict[Index, FileLocation]:
+        """Return no locations, because only repair reads the entries that a reset has set aside."""
+        return {}
 
     def term(self, index: int) -> int | None:
         return span.term if (span := self.find(index)) else self._base_terms.get(index)

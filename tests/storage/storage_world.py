@@ -172,7 +172,9 @@ class World:
     def __init__(self, seed: int = 1, **options) -> None:
         self.time = VirtualTime()
         self.entropy = SeededEntropy(seed)
-        self.log_options = {name: options.pop(name) for name in ("sizes",) if name in options}
+        self.log_options = {
+            name: options.pop(name) for name in ("sizes", "keeps_history") if name in options
+        }
         self.disk = SimDisk(self.time.call_later, self.entropy, **options)
         self.boot = 7
         self.writer = Writer()

@@ -216,7 +216,7 @@ def test_a_batch_in_a_patch_takes_about_twenty_bytes():
         model.append([3] * 4)
     heads = [(entry.vectors[0], 1_000 * at) for at, entry in model.entries.items()]
     with traced(__file__) as kept:
-        index.patch(PATCH, heads, [])
+        index.add_patch(PATCH, batch_index.batch_runs(heads), [])
         assert 15 * 4_000 < kept() < 25 * 4_000
 
 

@@ -219,9 +219,10 @@ def test_a_patch_that_rots_is_a_hole_and_comes_back_from_a_peer():
     peer = make()
     run_pass(world, {0, 31})
     world.kill()
-    (path,) = [path for path in world.disk.paths() if "/patch-" in path][:1]
+    path = next(path for path in world.disk.paths() if "/patch-" in path and path.endswith(".log"))
     world.disk.flip_bit(path, 300)
     open_again(world)
+    list(world.log.scrub())
     assert world.log.condition is Condition.DAMAGED
     paths = world.disk.paths()
     run_pass(world, set())

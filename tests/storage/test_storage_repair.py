@@ -196,6 +196,8 @@ def test_a_damaged_patch_is_damage_like_any_other_and_fetched_again(kind):
     world.kill()
     PATCH_DAMAGE[kind](world, path)
     log = world.open()
+    if kind in {"flip in body", "zeroed tail"}:  # A start reads only the patch's index.
+        list(log.scrub())
     assert log.condition is Condition.DAMAGED
     assert served(world) == last - first + 1
     heal(world)

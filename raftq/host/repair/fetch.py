@@ -28,6 +28,10 @@ Rules:
    an entry is applied, so the leader of an idle group appends one when it gets a request (`serve.py`).
 7. The Raft core reads the configuration and the last entry only when it starts. If the repair restores
    one of them, the core must be replaced (`coordinator.py`).
+8. This replica's unconfirmed entries, which a snapshot has set aside (`storage/resets.py`), are tried before
+   a peer's. The peers may lack them.
+9. History from before a snapshot is not fetched into the last half of the disk's reserve. Compaction needs
+   that space to free more.
 """
 
 from collections.abc import Callable
@@ -184,11 +188,7 @@ class RepairFetcher:
         log = self._group.log
         if log.damage or self._progress.needs_snapshot:
             return False
-        # `snapshots.bound` is how far this replica's own snapshots let the log be compacted. The limit
-        # in force, `compaction.bound`, is higher only if the log continues from a peer's snapshot there.
-        compactable_through = log.compaction.bound
-        continues_from_peer = compactable_through > log.snapshots.bound
-        return continues_from_peer and log.holes[-1].last <= compactable_through
+        return log.holes[-1].last <= log.installed_index
 
     def _report_start(self) -> None:
         group = self._group
@@ -245,6 +245,12 @@ class RepairFetcher:
                 self._progress.holes_are_stuck()
                 self._wait(now)
             return
+        if not self._is_damaged and self._group.log.is_critical:  # Rule 9.
+            self.deadline = Micros(now + REPAIR_PAUSE_MICROS_MIN)
+            return
+        if (own := self._confirmed(hole)) is not None:
+            self._collect(own, hole, now)
+            return
         peer = self._next_peer()
         if peer is not None:
             self._begin_request(peer, now)
@@ -266,6 +272,23 @@ class RepairFetcher:
             self._hole = None
             self._lacking.clear()
             self._advance(now)
+
+    def _confirmed(self, hole: Hole) -> Patch | None:
+        """This replica's unconfirmed entries, if they are the next chunk (rule 8)."""
+        unconfirmed = self._group.log.unconfirmed
+        last = self._last_missing(hole)
+        chunk = unconfirmed.ending_at(last, PATCH_BYTES_MAX)
+        if chunk is None or self._joins(chunk):
+            return chunk
+        unconfirmed.discard(last)
+        return None
+
+    def _joins(self, chunk: Patch) -> bool:
+        """Whether the collected chunks, or else the log, continue from a chunk."""
+        chain = chunk.entries[-1].chain
+        if self._chunks:
+            return chain == self._chunks[-1].previous_chain
+        return self._group.log.patches.joins_after(chunk.last, chain)
 
     def _last_missing(self, hole: Hole) -> Index:
         """The hole's last entry that no collected chunk has."""
@@ -345,6 +368,10 @@ class RepairFetcher:
             self._advance(now)
             return
         self._last_supplier = message.sender
+        self._collect(chunk, hole, now)
+
+    def _collect(self, chunk: Patch, hole: Hole, now: Micros) -> None:
+        """Add a chunk that joins to the next patch."""
         self._lacking.clear()
         self._pauses = _BACKOFF_MICROS.pauses()
         self._chunks.append(chunk)
@@ -360,26 +387,26 @@ class RepairFetcher:
     def _verified(self, message: EntriesResponse, hole: Hole) -> Patch | None:
         """The received entries as a patch, or None if they do not join the log."""
         entries = message.entries
-        patches = self._group.log.patches
+        log = self._group.log
         last = self._last_missing(hole)
         if not entries or entries[0].index < hole.first or entries[-1].index != last:
             return None
         previous_chain: bytes | None = message.previous_chain
         if not previous_chain:
             # The sender lacks the chain value before its first entry, but this log may have it.
-            previous_chain = patches.chain_before(entries[0].index)
+            before = Index(entries[0].index - 1)
+            previous_chain = log.patches.chain_before(entries[0].index)
+            unconfirmed = log.unconfirmed.chain(before)
+            if previous_chain is None and unconfirmed and verify(entries[0], unconfirmed):
+                previous_chain = unconfirmed
         if not previous_chain:
             # The first entry cannot be verified, and serves only to supply the next chain value.
             previous_chain = entries[0].chain
             entries = entries[1:]
         if not entries or not _is_chain(entries, previous_chain):
             return None
-        chain = entries[-1].chain
-        if self._chunks:
-            joins = chain == self._chunks[-1].previous_chain
-        else:
-            joins = patches.joins_after(last, chain)
-        if not joins:
+        chunk = Patch(previous_chain, entries)
+        if not self._joins(chunk):
             self.rejected += 1
             _log.warning(
                 "repair entries from a peer do not match the hash chain",
@@ -389,9 +416,9 @@ class RepairFetcher:
                 last=last,
             )
             if not self._chunks:
-                self._check_next_entry(last, chain, message.sender)
+                self._check_next_entry(last, entries[-1].chain, message.sender)
             return None
-        return Patch(previous_chain, entries)
+        return chunk
 
     def _check_next_entry(self, last: Index, chain: bytes, sender: ReplicaId) -> None:
         """Mark the entry after the hole as lost once a majority of the replicas contradicts it (rule 3)."""

@@ -311,9 +311,12 @@ class KeptFileMaintainer:
         The messages in a hole cannot be copied, so repair gets some time to fill it. But the peers may
         have deleted those entries already. So the job then goes on, and the missing messages are fetched
         from their kept files. The only replica of a group waits for ever, because deleting the file
-        would destroy the last trace of them.
+        would destroy the last trace of them. So does one whose unconfirmed entries repair can still reach
+        (`storage/resets.py`): the leader may have counted on this copy when it truncated them.
         """
         log = self._group.log
+        if log.unconfirmed.await_repair(through, truncation_point(self._machine)):
+            return True
         if not (log.damage and log.holes and log.holes[0].first <= through):
             self._awaits_repair_since = NEVER
             return False

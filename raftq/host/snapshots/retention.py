@@ -26,6 +26,7 @@ Rules:
    clock would otherwise drop history early.
 2. No compaction pass starts while the log has holes (lost entries) or lacks its snapshot, and a new hole cuts
    one short. The log cannot locate the batches in a hole, so needed messages would seem not to be there.
+   The exception is a follower that is short of space. It proposes nothing, and may need the space to fill a hole.
 3. A pass runs in the time slices of `host/background.py`, and its bytes are throttled, so that it takes
    neither the loop nor the disk from requests.
 4. On a disk that is short of space (`log.is_pressed`), history is dropped whatever its age, before
@@ -60,6 +61,8 @@ from raftq.storage.compaction import DeadRangeFinder
 _WAIT_MICROS: Final = 5_000
 """The minimum pause between two steps, which leaves the loop and the disk to other work."""
 _PARTITIONS_PER_STEP: Final = 200
+_RESET_RETRY_MICROS: Final = SECOND
+"""The pause after an attempt to pack the segment with a snapshot's reset record (`storage/resets.py`)."""
 
 
 class _ListedPartition(NamedTuple):
@@ -104,6 +107,7 @@ class ReplicaRetention:
         self._deadline = Micros(now) if self._machine is not None else NEVER
         self._next_pass = Micros(now + tuning.retention_micros)
         self._next_expiry = Micros(now + tuning.expire_micros)
+        self._next_reset_packing = Micros(0)
         self._pass: Iterator[int] | None = None
         self._expiry: LogQueueExpiry | None = None
         self._pass_bound = group.log.compaction.bound
@@ -140,6 +144,10 @@ class ReplicaRetention:
         if log.is_pressed and self._pass is None:
             self._hasten_next_pass(now)
             self._deadline = min(self._deadline, self._next_pass)
+        if self._pass is None and now >= self._next_reset_packing and log.compaction.can_pack_reset:
+            self._pass = log.compaction.pack_reset()
+            self._next_reset_packing = Micros(now + _RESET_RETRY_MICROS)
+            self._deadline = now
         if now < self._deadline and log.compaction.bound == self._pass_bound:
             return
         if log.needs_snapshot:  # Rule 2.
@@ -213,7 +221,8 @@ class ReplicaRetention:
         """Extend a log that began with a peer's snapshot back to the truncation point.
 
         A snapshot has no message bodies, and the entries in between may hold needed ones. They
-        become a hole, which repair fills from the peers.
+        become a hole, which repair fills from the peers. A log that had entries before the snapshot has
+        kept them, and only records that.
         """
         if self._machine is None:
             return
@@ -223,6 +232,7 @@ class ReplicaRetention:
             # The state machine records neither the term nor the time of that entry.
             base = SnapshotMeta(point, Term(0), chain, Micros(0), compaction.base.membership)
             compaction.begin_before(base)
+        compaction.record_reset()
 
     def _delete_truncated_entries(self, machine: Retaining) -> None:
         if machine.passing is not None:
@@ -249,6 +259,13 @@ class ReplicaRetention:
 
     # --- A compaction pass --------------------------------------------------------------------
 
+    @property
+    def _is_blocked_by_holes(self) -> bool:
+        """Whether rule 2 forbids a pass."""
+        log = self._group.log
+        needs_space = log.is_pressed and not self._group.leading and len(self._group.nodes) > 1
+        return bool(log.holes) and not needs_space
+
     def _hasten_next_pass(self, now: Micros) -> None:
         self._next_pass = min(self._next_pass, Micros(now + self._reclaimer.interval))
 
@@ -267,7 +284,7 @@ class ReplicaRetention:
         group = self._group
         erasure_point = min(self._erasure_point, group.applied_index, group.raft.durable_index)
         self._erasure_point = Index(0)
-        if log.holes or not (may_free_space or erasure_point):
+        if self._is_blocked_by_holes or not (may_free_space or erasure_point):
             return
         # Old snapshots are starting points for replaying history. They are useless before the log's
         # first entry, and all are given up under rule 4.
@@ -323,7 +340,7 @@ class ReplicaRetention:
                 unneeded_through = min(unneeded_through, Index(needed_entry - 1))
             if len(listing) % _PARTITIONS_PER_STEP == 0:
                 yield 0
-                if log.holes:  # Rule 2.
+                if self._is_blocked_by_holes:
                     return
         # No consumer and no audit needs an entry up to here. What is truncated stays so, even if an
         # audit retention has been raised since.
@@ -345,7 +362,7 @@ class ReplicaRetention:
         cannot_wait = (log.is_pressed and not group.leading) or self._keeper.is_stalled
         skip_through = Index(0) if cannot_wait else max(unneeded_through, truncation_point(machine))
         find_dead = self._dead_range_finder(listing, listed_at, history)
-        if not log.holes:
+        if not self._is_blocked_by_holes:
             # These two ask for early snapshots and segments, so that a later pass can reach dead
             # bodies at the end of the log.
             yield from self._reclaimer.unblock(find_dead, now)

@@ -21,6 +21,9 @@ Rules:
 2. A passing truncation is proposed only once every node supports it and the group's log has activated
    its feature level. Other groups stay below that level, so that older audit tools can read them.
 3. Nothing is proposed while the log has a hole (lost entries), in which batches cannot be located.
+4. A passing truncation goes only as far as a majority of the voters is intact. Otherwise the second copy
+   of a message could be among a follower's unconfirmed entries (`storage/resets.py`), and the truncation would
+   delete the entries that confirm it.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -97,7 +100,20 @@ class Truncator:
         passing_point = max(passing_point, at_least)
         is_passing = passing_point > unneeded_through or self._machine.passing is not None
         through = max(passing_point, unneeded_through)
+        if is_passing:  # Rule 4.
+            through = min(through, max(self._intact_through(), truncation_point(self._machine)))
         yield from self._propose_through(through, partitions, history, is_passing=is_passing)
+
+    def _intact_through(self) -> Index:
+        """The last entry that a majority of the voters has, with every message that is needed before it."""
+        raft = self._group.raft
+        intact = {
+            follower.replica: follower.match
+            for follower in raft.progress.values()
+            if not (follower.damaged or follower.amnesiac)
+        }
+        intact[self._group.replica] = raft.durable_index
+        return Index(raft.membership.committed(intact))
 
     def _passing_point(
         self, after: Index, audit_limits: set[Index], history: AuditHistory, now: Micros

@@ -129,6 +129,7 @@ class ReplicaStore:
             boot=identity.boot,
             sizes=self._sizes(group),
             progress=recovery_progress(environment.clock, group),
+            keeps_history=group != METADATA_GROUP,
         )
 
     def _run(

@@ -72,14 +72,15 @@ class _CopySelection:
         self.live: dict[PlacementKey, LiveOffsets] = {}
         """By partition. The key also tells apart the partition's times in this group."""
         self._first = after + 1
-        self._is_marked = bytearray(through - after)
-        """One byte for each entry from `_first` on."""
+        self._is_marked = bytearray()
+        """One byte for each entry from `_first` to the last marked one. A hole after that may be very long."""
 
     def mark(self, first: int, last: int) -> None:
         """Mark the entries `first` to `last`, as far as they belong to this copy."""
         low = max(first - self._first, 0)
-        high = min(last + 1 - self._first, len(self._is_marked))
+        high = min(last, self.through) + 1 - self._first
         if low < high:
+            self._is_marked += bytes(max(high - len(self._is_marked), 0))
             self._is_marked[low:high] = b"\1" * (high - low)
 
     def next_marked(self, start: int) -> Index | None:
@@ -144,7 +145,7 @@ class KeptBatchCopier:
             # An earlier copy covers these entries, but it may have failed to save the manifest.
             yield from store.save()
             return True
-        resets_before = contents.resets  # A reset replaces the log by a snapshot.
+        resets_before = contents.resets  # A reset installs a snapshot.
         base_before = contents.base.index
         selection = _CopySelection(after, through)
         is_lossless = yield from self._select(selection, partitions, find_live)
