@@ -16,6 +16,7 @@ RULES: Final[dict[str, Callable[[Facts, Remedies], Iterator[Risk]]]] = {
     "no_quorum": replication.no_quorum,
     "no_response": replication.no_response,
     "node_down": replication.node_down,
+    "rebuild_waiting": replication.rebuild_waiting,
     "replica_behind": replication.replica_behind,
     "cut_link": replication.cut_link,
     "single_copy": replication.single_copy,

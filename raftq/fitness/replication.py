@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
-from raftq.fitness.facts import BEHIND, Facts, Missing
+from raftq.fitness.facts import BEHIND, Facts, Missing, Unknown, known
 from raftq.fitness.remedies import RESTART, Remedies, variable
 from raftq.fitness.report import SHOWN_MAX, Risk
 from raftq.fitness.survival import critical_domains
@@ -72,6 +72,44 @@ def _restart(name: str, facts: Facts, remedies: Remedies) -> str:
     if any(facts.hosts.get(each) == facts.hosts[name] for each in processes & facts.up):
         return f"{remedies.raftq('cluster wait-to-stop', first)} && {RESTART}"
     return RESTART
+
+
+def rebuild_waiting(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
+    """Report each host whose failed nodes keep their replicas, so that no other host gets a majority."""
+    shares_hosts = 1 < len(set(facts.hosts.values())) < len(facts.hosts)
+    if not shares_hosts or facts.up.issuperset(facts.hosts):
+        return
+    failed = known(facts.cluster).get("failed")
+    if failed is None:
+        raise Unknown("The release on the metadata leader does not report this.")
+    by_host: dict[str, list[str]] = {}
+    for name in sorted(failed.keys() & facts.hosts.keys()):
+        by_host.setdefault(facts.hosts[name], []).append(name)
+    for host, names in by_host.items():
+        numbers = {number for name in names for number in failed[name]}
+        if waiting := [quorum for quorum in facts.quorums if quorum.group in numbers]:
+            yield _waiting_for(host, names, waiting, facts, remedies)
+
+
+def _waiting_for(
+    host: str, names: list[str], waiting: list[Quorum], facts: Facts, remedies: Remedies
+) -> Risk:
+    full = {name for name, node in facts.nodes.items() if node["is_full"]}
+    able = facts.up.intersection(_staying(facts)) - full
+    factor = facts.status.get("replication_factor") or 3
+    voters = max(factor, *(len(quorum.nodes) for quorum in waiting))
+    sizes = Counter(facts.hosts[name] for name in able).values()
+    lacking = max(voters - sum(min(size, voters // 2) for size in sizes), 1)
+    text = (
+        f"The rebuild of {_groups(waiting)} waits for {_names(names)} on {host}, because it would "
+        "put a majority of a group's voters on one host. Bring that host back, or add "
+        f"{counted(lacking, 'other host')}."
+    )
+    if len(able) < factor:
+        return _add_nodes(facts, f"{text} Too few nodes are left to give it up.")
+    advice = "To give the host up for good, and accept that one lost disk can then lose messages:"
+    commands = (remedies.raftq("cluster remove --wait", name) for name in reversed(names))
+    return Risk(f"{text} {advice}", " && ".join(commands))
 
 
 def replica_behind(facts: Facts, remedies: Remedies) -> Iterator[Risk]:

@@ -280,7 +280,9 @@ class Node:
         self._build_control_plane(context, router, calls)
         logins = self.access.services.authenticator.recent
         facts = add(
-            FactsOperation(context, self.health, self.access.exposed_addresses, logins.rows)
+            FactsOperation(
+                context, self.health, self._controller, self.access.exposed_addresses, logins.rows
+            )
         )
         status = add(
             StatusOperations(context, router, stats, self.replicas, self.health, facts.of_node)
@@ -301,7 +303,7 @@ class Node:
         self.disk_pressure = add(DiskPressure(context, calls, stats.rows))
         add(LeaderBalancer(context, calls, stats, self.disk_pressure))
         members = add(MembershipController(context, calls))
-        controller = ClusterController(context, router, calls, stats)
+        controller = self._controller = ClusterController(context, router, calls, stats)
         search = add(ReplicaSearch(context, calls, replicas))
         moves = self.move_control = MoveControl(
             context, router, self.dispatcher, calls, controller, stats, health, search

@@ -21,6 +21,7 @@ from raftq.cli.framework import connect
 from raftq.cli.main import app
 from raftq.client.administration import users
 from raftq.errors import AuthenticationFailed, RaftqError, StorageFull
+from raftq.fitness import gather
 from raftq.fitness.assess import RULES
 from raftq.fitness.remedies import Remedies
 from raftq.host import Member
@@ -385,11 +386,75 @@ def test_the_restart_for_one_process_waits_until_the_others_can_stop(start):
 
 def test_replicas_that_left_a_failed_host_are_spread_only_once_it_is_back(start):
     site = start("aabc", groups=1)
-    site.apply([["cluster", "configure", "--down-timeout", "5s"]])
     site.kill("n4")
-    site.run(10)
+    site.run(2)
+    site.apply([["cluster", "drain", "n4", "--wait"], ["cluster", "drain", "n4", "--cancel"]])
     [risk] = [each for each in site.check()["risks"] if each["name"] == "shared_host"]
     assert "first start n4" in risk["text"]
+
+
+def without_host_c(start, hosts, **config):
+    """Return a site whose host c is past the down timeout, and the nodes of that host."""
+    site = start(hosts, groups=2, **config)
+    site.apply([["cluster", "configure", "--down-timeout", "3s"]])
+    lost = [name for name in site.names if site.hosts[name] == "c"]
+    for name in lost:
+        site.kill(name)
+    site.run(8)
+    return site, lost
+
+
+@pytest.mark.parametrize(("hosts", "factor"), [("aabbcc", 3), ("aaabbcc", 5)])
+@pytest.mark.soak_cases("aaabbcc-5")
+def test_a_rebuild_waits_until_the_failed_host_is_given_up(start, hosts, factor):
+    site, lost = without_host_c(start, hosts, replication_factor=factor)
+    assert site.found() == ["node_down", "node_down", "rebuild_waiting"]
+    assert f"1, 2 waits for {', '.join(lost)} on c," in site.raftq("cluster", "check").stdout
+    for name in lost:
+        site.apply([["cluster", "remove", name, "--dry-run"]])
+    site.fix("rebuild_waiting")
+    assert site.found() == ["shared_host"]
+
+
+def test_a_rebuild_waits_until_the_failed_host_returns(start):
+    site, lost = without_host_c(start, "aabc")
+    assert "groups 0 (metadata), 1, 2 waits for n4 on c" in site.check()["risks"][1]["text"]
+    site.start(*lost)
+    site.run(4)
+    assert site.found() == []
+
+
+@pytest.mark.soak
+def test_a_host_that_cannot_be_given_up_is_replaced_by_others(start):
+    site, _ = without_host_c(start, "aaabcc", replication_factor=5)
+    [[command, *_]] = site.remedy("rebuild_waiting", ADDRESS="d")
+    assert command == "node"
+    assert "add 2 other hosts" in site.check()["risks"][2]["text"]
+    for name in "de":
+        site.boot(name, join="a")
+    site.run(4)
+    assert site.found() == ["node_down", "node_down"]
+
+
+def test_another_host_ends_the_wait_for_a_failed_one(start):
+    site, _ = without_host_c(start, "aabc")
+    site.boot("d", join="a")
+    site.run(4)
+    assert site.found() == ["node_down"]
+    assert site.check()["survives"]["host"] is True
+
+
+def test_an_earlier_release_leaves_waiting_rebuilds_unchecked(start, monkeypatch):
+    site, _ = without_host_c(start, "aabc")
+    cluster_facts = gather._cluster_facts
+
+    async def as_released(*arguments):
+        facts = await cluster_facts(*arguments)
+        del facts["failed"]
+        return facts
+
+    monkeypatch.setattr(gather, "_cluster_facts", as_released)
+    assert "rebuild_waiting" in site.found("unchecked")
 
 
 def test_a_program_whose_token_is_refused_gets_another(start):

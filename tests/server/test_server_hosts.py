@@ -74,10 +74,13 @@ class SharedHosts(Growing):
         self.run(5)
         assert (self.voters(), self.metadata.next_replica) == before
 
-    def check_survives(self, host):
+    def kill_host(self, host):
         for name in [name for name in self.nodes if name[0] == host]:
             self.machines[name].power_loss()
             del self.nodes[name]
+
+    def check_survives(self, host):
+        self.kill_host(host)
         self.run(5)
         self.check_messages()
         self.call(self.client.create_queue("later"))
@@ -186,15 +189,61 @@ def test_a_replaced_node_takes_the_place_of_the_lost_one():
         world.check_survives("a")
 
 
-def test_replicas_return_to_a_host_that_had_failed():
+@pytest.mark.parametrize("names", [EVEN, UNEVEN])
+def test_one_host_acknowledges_nothing_after_a_long_outage_of_another(names):
+    with SharedHosts(*names, groups=2) as world:
+        world.call(world.admin.configure(down_timeout=3))
+        world.kill_host("c")
+        world.run(8)
+        assert world.exposed() == []
+        world.call(world.client.send("q", b"on two hosts"))
+        world.kill_host("b")
+        world.run(3)
+        assert not any(
+            group.leading for node in world.nodes.values() for group in node.host.groups.values()
+        )
+
+
+def test_replicas_return_to_a_host_that_was_drained_while_it_was_down():
     with SharedHosts(*UNEVEN) as world:
-        world.call(world.admin.configure(down_timeout=5))
         world.kill("c1")
-        world.run(10)
+        world.run(2)
+        world.call(world.admin.drain("c1"))
+        world.call(world.admin.wait("c1"))
         assert all("c1" not in voters for voters in world.voters())
         world.start("c1")
+        world.call(world.admin.drain("c1", cancel=True))
         world.wait_for_repair()
         world.check_survives("a")
+
+
+@pytest.mark.parametrize("is_drain", [False, True])
+def test_a_move_to_a_host_that_fails_does_not_wait_for_it(is_drain):
+    with SharedHosts(*EVEN, "a3", "b3", groups=1) as world:
+        world.call(world.admin.configure(down_timeout=3, auto_rebalance=False))
+        world.run(2)
+        before = world.metadata.group(1).planned_nodes
+        world.kill_host("c")
+        world.run(1)
+        moved = tuple(sorted({*before} ^ {"c1", "c2"}))
+        world.nodes["a1"].reconciler._report("move", MoveGroup(group=1, nodes=moved))
+        world.until(lambda: world.nodes["a1"].metadata.machine.group(1).target == moved)
+        if is_drain:
+            world.call(world.admin.drain(before[-1]))
+        world.run(8)
+        assert not world.metadata.group(1).is_changing
+        assert (world.voters()[1] == before) is not is_drain
+        world.check_messages()
+
+
+def test_a_new_group_starts_without_a_host_that_fails():
+    with SharedHosts(*EVEN, groups=1) as world:
+        world.call(world.admin.configure(down_timeout=3))
+        world.kill_host("c")
+        world.run(1)
+        world.nodes["a1"].reconciler._report("new", CreateGroup(nodes=("a1", "b1", "c1"), group=2))
+        world.run(8)
+        assert world.metadata.group(2).state == "active"
 
 
 @pytest.mark.parametrize("number", [0, 1])

@@ -7,6 +7,8 @@ from raftq.ids import METADATA_GROUP, GroupId
 from raftq.placement.quorum import Quorum
 from raftq.security.expiry import expiring_tokens
 from raftq.server.context import NodeContext
+from raftq.server.controller.cluster import ClusterController
+from raftq.server.controller.planning import waiting_groups
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.group_health import GroupHealth
@@ -19,6 +21,7 @@ class FactsOperation:
 
     context: NodeContext
     health: GroupHealth
+    controller: ClusterController
     exposed_addresses: Callable[[], list[str]]
     recent_logins: Callable[[int], list[ops.RecentLogin]]
 
@@ -68,6 +71,7 @@ class FactsOperation:
             "nodes": report.facts,
             "neighbours": report.neighbours,  # Whom each node reaches, if two cannot connect.
             "groups": [_voters(report.quorum(group)) for group in groups],
+            "failed": waiting_groups(self.controller.view(machine)),
         }
 
 

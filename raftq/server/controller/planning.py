@@ -10,7 +10,14 @@ from typing import Any, Literal, NamedTuple
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.metadata import Group
 from raftq.metadata.records import Settings
-from raftq.placement.plan import NodeState, plan_leaders, plan_metadata_voters, plan_replicas
+from raftq.placement.plan import (
+    NodeState,
+    awaited_nodes,
+    hosts_matter,
+    plan_leaders,
+    plan_metadata_voters,
+    plan_replicas,
+)
 from raftq.server.routing.leaders import GroupLeadership
 
 
@@ -64,9 +71,12 @@ class PlanStep(NamedTuple):
 def plan(view: ClusterView, *, balance: bool) -> list[PlanStep]:
     """Running steps, then the others in the order in which they should start."""
     groups = {number: group for number, group in view.groups.items() if number != METADATA_GROUP}
-    placement = {number: group.planned_nodes for number, group in groups.items()}
+    stalled = _stalled_moves(view)
+    placement = {number: group.planned_nodes for number, group in groups.items()} | stalled
     factor = view.settings.replication_factor
-    moves = plan_replicas(view.nodes, placement, factor, balance=balance)
+    new = [number for number, group in groups.items() if group.state == "creating"]
+    moves = plan_replicas(view.nodes, placement, factor, balance=balance, new=new)
+    moves |= {number: nodes for number, nodes in stalled.items() if number not in moves}
     steps = [_running(g) for g in groups.values() if g.is_changing and g.group not in moves]
     voters = view.voters(METADATA_GROUP)
     if (wanted := view.wanted_voters(voters, balance=balance)) != voters:
@@ -76,6 +86,42 @@ def plan(view: ClusterView, *, balance: bool) -> list[PlanStep]:
         steps += _new_groups(view, placement | moves)
         steps = steps or _transfers(view)
     return steps
+
+
+def _stalled_moves(view: ClusterView) -> dict[GroupId, tuple[str, ...]]:
+    """The earlier nodes of each group that was moving to a node that has failed. It is planned from those.
+
+    Where nodes share hosts, the group would otherwise wait for a replica that it has never had, and a
+    drain or a rebalance would wait with it.
+    """
+    if not hosts_matter(view.nodes):
+        return {}
+    failed = {node.name for node in view.nodes if node.has_failed}
+    return {
+        number: tuple(
+            sorted(each.node for each in group.replicas if each.node not in group.joining)
+        )
+        for number, group in view.groups.items()
+        if failed.intersection(group.target, group.joining)
+    }
+
+
+def waiting_groups(view: ClusterView) -> dict[str, list[GroupId]]:
+    """Each failed node that is not draining, and the groups that wait for it to keep a majority off one host."""
+    # A group without a leader waits for a quorum, and giving up a node does not help it.
+    placement = {
+        number: group.planned_nodes
+        for number, group in view.groups.items()
+        if number != METADATA_GROUP and number in view.leaders
+    }
+    voters = view.wanted_voters(view.voters(METADATA_GROUP))
+    awaited = awaited_nodes(view.nodes, {METADATA_GROUP: voters}, len(voters))
+    awaited |= awaited_nodes(view.nodes, placement, view.settings.replication_factor)
+    return {
+        node.name: [number for number, names in awaited.items() if node.name in names]
+        for node in view.nodes
+        if node.is_away and node.has_failed
+    }
 
 
 def _running(group: Group) -> PlanStep:
@@ -137,7 +183,7 @@ def _awaited_node(view: ClusterView, step: PlanStep) -> str | None:
     hosts = [node.host for node in view.nodes if node.name in step.after]
     if len(set(hosts)) == len(hosts):
         return None
-    away = (node for node in view.nodes if not (node.is_up or node.is_draining or node.has_failed))
+    away = (node for node in view.nodes if node.is_away and not node.has_failed)
     return next((node.name for node in away if node.host not in hosts), None)
 
 

@@ -1,6 +1,6 @@
 """Declares the RPC with which `raftq cluster check` collects the facts for its production readiness checks."""
 
-from typing import Annotated, Final, TypedDict
+from typing import Annotated, Final, NotRequired, TypedDict
 
 from raftq.ids import GroupId, ReplicaId
 from raftq.wire.operations.declaration import Empty, Operation
@@ -54,10 +54,13 @@ class ClusterFacts(TypedDict):
     nodes: dict[str, NodeFacts | None]
     neighbours: dict[str, list[str]]
     groups: list[GroupVoters]
+    failed: NotRequired[dict[str, list[GroupId]]]
 
 
 CLUSTER_FACTS = Operation(
     "cluster_facts", Empty, ClusterFacts, "admin", "metadata leader", audit="denials"
 )
 """What `raftq cluster check` needs beyond `status`. `nodes` has those that responded, with null for an older
-release. `tokens` has those that expire. While a link is cut, `neighbours` has the nodes that each reaches directly."""
+release. `tokens` has those that expire. While a link is cut, `neighbours` has the nodes that each reaches directly.
+`failed` has the nodes that are past the down timeout and not draining, each with the groups that wait for it because a
+rebuild would give one host their majority. Release 0.8.0 omits it."""
