@@ -291,7 +291,7 @@ class RaftLog:
         return self._position(below)
 
     def install(self, snapshot: SnapshotMeta) -> None:
-        """Discard the log and restart it after `snapshot`."""
+        """Restart the core's log after `snapshot`. The stored log keeps the entries whose messages it needs."""
         self.reset = snapshot
         self.truncate_from = Index(0)
         self._floor = snapshot

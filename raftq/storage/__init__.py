@@ -7,11 +7,12 @@ finds stored batches by partition and offset. docs/STORAGE_FORMAT.md lists the f
 Modules
 -------
     entry point   group_log, sizes
-    formats       unit, segment, index_file, patch, horizon, snapshots, small_file, recovered
+    formats       unit, segment, index_file, patch, patch_index, horizon, snapshots, small_file, recovered
     writing       log_writer, append, spare (preallocated segments), ballast (emergency space)
     reading       reading, imported, extent, retained_size; the in-memory indexes are index and batch_index
     startup       recovery, walk, replay, file_cache
     corruption    damage, scrub, patches
+    catching up   resets, unconfirmed
     compaction    compaction, erasure, old_snapshots; kept holds the live batches of truncated entries
     key index     keys
     background    waiting, for jobs that run in steps
@@ -31,7 +32,7 @@ Rules
     the last known commit index and `synced_through`, the highest unit number known to be synced. Units
     are numbered apart from writes, which distinguishes a mark (rule 5) from the write before it.
 2.  Segments are append-only. A conflict appends a truncate record, which discards the log's tail,
-    and a snapshot installation a reset record.
+    and a snapshot installation a reset record, which keeps the committed messages (`resets.py`).
 3.  A group has at most one sync in flight. It covers one file, and only data written before it was
     requested. So a new segment's first unit waits for the old segment's last sync.
 4.  A write goes to the file during a sync only while that sync is under 20 ms old; otherwise it is
