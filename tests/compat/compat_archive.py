@@ -3,7 +3,7 @@
 Everything in them exists twice, in a snapshot and only in the log. From 0.4.0 on, there are also the
 clusters of `compat_registry.py` and `compat_patches.py`, and from 0.5.0 on the files of `compat_kept.py` and
 `compat_results.py`. Release 0.6.0 adds those of `compat_singles.py` and `compat_outbox.py`,
-and 0.7.0 those of `compat_saved_tables.py`. Under the release, with Java:
+0.7.0 those of `compat_saved_tables.py`, and 0.8.0 that of `compat_deep.py`. Under the release, with Java:
 
     python compat_archive.py ARCHIVE
 """
@@ -14,11 +14,11 @@ import sys
 import tarfile
 import tempfile
 import time
-import traceback
 from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
 
+import compat_deep
 import compat_features
 import compat_kept
 import compat_patches
@@ -28,6 +28,7 @@ import compat_singles
 from compat_processes import HERE, clock_set_to, run_django, run_script
 from compat_services import services
 from compat_site import PASSWORD, Site, command, drain, numbered
+from compat_tracebacks import TREE, relative_tracebacks
 
 import raftq
 from raftq.embedded import Node
@@ -40,7 +41,6 @@ from raftq.queue.machine import QueueMachine
 from raftq.storage import small_file
 
 PHASES = ("snapshot", "log")
-TREE = Path(raftq.__file__).parents[1]
 
 
 def unpack(archive, root):
@@ -199,23 +199,15 @@ def _write(spark, root):
             kept[name] = compat_singles.fill(root / name, **options)
     if FEATURE_LEVEL >= 7:
         kept["analyzed"] = compat_saved_tables.fill(spark, root / "analyzed")
+    if FEATURE_LEVEL >= 8:
+        deep_group, kept["deep"] = compat_deep.fill(root / "deep")
+        groups["deep"] = {1: deep_group}
     digests = {
         name: {n: [group.applied_index, group.machine.digest().hex()] for n, group in own.items()}
         for name, own in groups.items()
     }
     notes = {"stopped_at_ns": time.time_ns(), "digests": digests, "kept": kept}
     (root / "notes.json").write_text(json.dumps(notes))
-
-
-def _relative_tracebacks():
-    """A context in which tracebacks, which failed jobs store, name no directory of this machine."""
-    format_frame = traceback.StackSummary.format_frame_summary
-
-    def format_relative(*arguments, **options):
-        text = format_frame(*arguments, **options)
-        return text.replace(f"{HERE}/", "").replace(f"{TREE}/", "")
-
-    return mock.patch.object(traceback.StackSummary, "format_frame_summary", format_relative)
 
 
 def _check_has_no_paths(root):
@@ -241,7 +233,7 @@ if __name__ == "__main__":
     ):
         register(running)
         # Log time never runs backwards, so the data must be older than any clock that opens it.
-        with clock_set_to(time.time_ns() - 3 * 365 * 86_400 * 10**9), _relative_tracebacks():
+        with clock_set_to(time.time_ns() - 3 * 365 * 86_400 * 10**9), relative_tracebacks():
             _write(running, Path(directory))
         _check_has_no_paths(Path(directory))
         with tarfile.open(sys.argv[1], "x:xz") as target:

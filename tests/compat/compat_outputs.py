@@ -7,6 +7,7 @@
 import json
 import shlex
 import shutil
+import struct
 from collections import defaultdict
 from contextlib import ExitStack, closing
 
@@ -26,6 +27,7 @@ OPAQUE = frozenset({"facts"})
 """Keys whose content depends on the timing of the run."""
 
 _TOKEN, _KEY = "rqt_" + "0" * 16, "RQ" + "A" * 18
+_KEY_READ = struct.Struct("<4QB")
 
 READING_COMMANDS = """
     queue list | queue describe jobs | queue why jobs | queue cursors jobs
@@ -80,6 +82,15 @@ TOPIC_COMMANDS = """
 JOB_COMMANDS = """
     job list tasks | job show {dead} | job show {finished} | dead peek tasks | job retry {dead}
     job cancel --queue tasks --task invert
+"""
+FILTER_COMMANDS = """
+    queue update-subscription topic billing --filter type=refunded
+    queue subscribe topic audit | queue unsubscribe topic audit --dry-run
+    dead return forwarding --dry-run | dead return forwarding
+"""
+FLOW_COMMANDS = """
+    job show {flow} | job show {retrying} | job schedules | job list steps --state succeeded
+    job run {retrying} | job abort {retrying}
 """
 STANDBY_COMMANDS = "queue describe fair --url {west} | queue promote fair --url {west}"
 
@@ -322,6 +333,58 @@ def _seventh_release(recorder, node):
     recorder.commands(node.url, JOB_COMMANDS, **ids)
 
 
+def _eighth_release(recorder, node):
+    """A filter is changed, a dead letter is returned, and the cluster is checked."""
+    with node.client(timeout=60) as client:
+        client.create_queue("forwarded")
+        client.create_queue("forwarding", dead_letter_queue="forwarded")
+        client.send("forwarding", b"dead")
+        client.nack(take(client, "forwarding", 1), reject=True)
+        wait_for("the dead letter", lambda: client.describe_queue("forwarded").ready)
+        client.send("exports", b"later", delay=3_600)
+    recorder.commands(node.url, FILTER_COMMANDS)
+    call = recorder.operations(node.url)
+    billing = {"name": "topic", "subscription": "billing"}
+    call("update_subscription", filter='{"type": ["paid"]}', **billing)
+    call("subscription_filter", partition=0, **billing)
+    call("read_keys", name="events", partition=0, reads=_KEY_READ.pack(key_hash(b"k"), 0, 2, 1, 0))
+    [queue] = call("metadata", queue="exports")["queues"]
+    partition = {"subscription": "default", "partition": 0}
+    call("wake", name="exports", id=queue["id"], offsets=[[0, 1]], **partition)
+    call("pass_letters", group=queue["partitions"][0]["group"], queue=queue["id"], **partition)
+    call("cluster_facts")
+    [report] = command(node.url, "cluster", "check", statuses=(1,))
+    recorder.note("raftq cluster check", report)
+
+
+def _eighth_release_jobs(recorder, node):
+    """A dead flow, a schedule and a job's progress are shown, and that job is run early and aborted."""
+    from raftq.jobs import Jobs, current
+
+    with closing(Jobs(node.url, timeout=60)) as jobs:
+
+        @jobs.task(name="divide", queue="steps", reject_on=ZeroDivisionError)
+        def divide(number):
+            return 1 / number
+
+        @jobs.task(name="copy", queue="steps", backoff="1h")
+        def copy():
+            current().report(1, of=2, cursor=1)
+            raise ConnectionError("the database is down")
+
+        def is_dead():
+            jobs.worker(burst=True).run()
+            return flow.job.status().state == "dead"
+
+        jobs.task(name="report", queue="steps", cron="0 6 29 2 *")(lambda: None)
+        with jobs.flow() as flow:
+            flow.add(divide, 1)
+            flow.then(divide, 0)
+        retrying = copy.enqueue()
+        wait_for("the flow", is_dead)
+    recorder.commands(node.url, FLOW_COMMANDS, flow=flow.job.id, retrying=retrying.id)
+
+
 def _add_a_node(recorder, node, data):
     recorder.commands(node.url, "cluster configure --replication-factor 1 --no-auto-rebalance")
     recorder.enter_context(Node("n2", data=data, join=node.url)).ready()
@@ -393,6 +456,9 @@ def observe(root):
                     _sixth_release(recorder, logs)
                 if FEATURE_LEVEL >= 7:
                     _seventh_release(recorder, logs)
+                if FEATURE_LEVEL >= 8:
+                    _eighth_release(recorder, logs)
+                    _eighth_release_jobs(recorder, logs)
         _add_a_node(recorder, west, root / "joined")
         _secure(recorder, west, root / "password")
         tls = "tls init {tls} --hosts 127.0.0.1 | tls renew {tls}"

@@ -90,11 +90,19 @@ async def third_release(client):
     yield await client.describe_queue("fair")
 
 
+async def eighth_release(client):
+    await client.create_queue("topic")
+    await client.subscribe("topic", "billing", filter={"type": "paid"})
+    yield await client.update_subscription("topic", "billing", filter={"type": "refunded"})
+
+
 async def values(data):
     async with raftq.embedded.Cluster(1, data=data) as cluster, cluster.client() as client:
         found = [each async for each in first_release(client, cluster.url)]
         if hasattr(client, "largest_keys"):  # Before the cluster has users.
             found += [each async for each in third_release(client)]
+        if hasattr(client, "update_subscription"):
+            found += [each async for each in eighth_release(client)]
         if hasattr(client, "lease"):
             found += [each async for each in second_release(client, cluster.url)]
     return found

@@ -24,9 +24,10 @@ LEVELS = {
     "6ac28c56": 5,
     "fb499aa4": 6,
     "35f4cdef": 7,
+    "daa6897f": 8,
 }
 """The commit of each release from 0.1.0 on, with its highest feature level."""
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = RELEASES = tuple(LEVELS)
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH = RELEASES = tuple(LEVELS)
 LAST_TWO = RELEASES[-2:]
 HERE = Path(__file__).resolve().parent
 CURRENT = HERE.parents[1]

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import django
 from compat_processes import clock_set_to
+from compat_tracebacks import relative_tracebacks
 from django.conf import settings
 from django.core.cache.backends.filebased import FileBasedCache
 from django.core.management import call_command
@@ -108,5 +109,5 @@ def check():
         assert described(add, seen[name]["id"])["value"] == {"sum": 7}, name
 
 
-with clock_set_to(int(WALL_NS)):
+with clock_set_to(int(WALL_NS)), relative_tracebacks():
     {"fill": fill, "check": check}[ACTION]()

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import compat_features
 import kombu
+from compat_eighth_services import EIGHTH_SERVICES
 from compat_fifth_services import FIFTH_SERVICES
 from compat_seventh_services import SEVENTH_SERVICES
 from compat_site import DAY, PASSWORD, Site, command, drain, numbered, refuses, sqs, take
@@ -207,6 +208,7 @@ def services(level):
         5: FIFTH_SERVICES,
         6: SIXTH_SERVICES,
         7: SEVENTH_SERVICES,
+        8: EIGHTH_SERVICES,
     }
     return {name: pair for first in added if first <= level for name, pair in added[first].items()}
 

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from functools import cache
 
 import compat_aged
+import compat_deep
 import compat_features
 import compat_kept
 import compat_registry
@@ -22,9 +23,11 @@ from compat_archive import (
     stream,
     unpack,
 )
+from compat_eighth_services import check_flows, check_progress, check_refiltered, check_woken
 from compat_patches import EVENTS, PINNED, is_only_in_a_patch
 from compat_processes import (
     CURRENT,
+    EIGHTH,
     FIFTH,
     FOURTH,
     HERE,
@@ -43,7 +46,7 @@ from compat_services import check_mirror, check_users, services
 from compat_seventh_services import check_filters, check_grants, check_returned
 from compat_site import Site, command, drain, numbered
 from compat_sixth_services import check_removed
-from compat_third_services import check_paused
+from compat_third_services import check_paused, check_tenant
 
 import raftq
 from raftq.backup import credentials
@@ -81,7 +84,9 @@ def levels(node):
 
 
 def levels_of_east(commit, usual):
-    """Indexed logs, subscriptions that expire, removals and filters have raised the logs that hold them."""
+    """Indexed logs, subscriptions that expire, removals, filters and woken jobs have raised the logs that hold them."""
+    if commit in since(EIGHTH):
+        return {usual, 6, 8}
     if commit in since(SEVENTH):
         return {usual, 6, 7}
     if commit in since(SIXTH):
@@ -97,6 +102,8 @@ def levels_of_west(commit, usual):
 def test_released_entries_replay_to_the_released_digests(commit, notes, tmp_path):
     sharded = ["registry/home", "registry/a", "registry/b"] if commit in since(FOURTH) else []
     counts = {"east": 5, "west": 2} | dict.fromkeys(sharded, 1)
+    if commit in since(EIGHTH):
+        counts["deep"] = 1
     assert {name: len(groups) for name, groups in notes["digests"].items()} == counts
     for name, groups in notes["digests"].items():
         found = set()
@@ -108,6 +115,8 @@ def test_released_entries_replay_to_the_released_digests(commit, notes, tmp_path
             assert machine.digest().hex() == digest
         if name in sharded:
             assert found == {4}
+        elif name == "deep":
+            assert found == {8}
         elif name == "east":
             assert found == levels_of_east(commit, min(LEVELS[commit], 3))
         else:
@@ -171,6 +180,16 @@ def test_split_batches_and_removed_keys_are_read_and_restored(notes, tmp_path, n
     with Node(data=tmp_path / "new", groups=1) as node:
         command(node.url, "backup", "restore", tmp_path / name / "backup")
         compat_singles.check(node, notes["kept"][name])
+
+
+@pytest.mark.parametrize("commit", since(EIGHTH))
+def test_deep_and_scattered_backlogs_continue(notes, tmp_path):
+    with (
+        clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
+        Node(data=tmp_path / "deep") as node,
+        node.client(timeout=60) as client,
+    ):
+        compat_deep.check(client, notes["kept"]["deep"])
 
 
 @pytest.mark.usefixtures("notes")
@@ -299,7 +318,7 @@ def test_a_log_archive_is_audited_read_and_continued(commit, notes, tmp_path):
     assert history(0)[4:] == ["redriven", "delivered", "acknowledged"]
 
 
-@releases_from(THIRD, unmarked=[THIRD, FIFTH, SIXTH])
+@releases_from(THIRD, unmarked=[THIRD, FIFTH, SIXTH, SEVENTH])
 def test_backups_restore_every_feature_into_new_clusters(commit, notes, tmp_path, monkeypatch):
     """Releases 0.3.0 and 0.4.0 wrote backups in the same format."""
     # A key is costly to derive, and both commands need the same.
@@ -319,6 +338,13 @@ def test_backups_restore_every_feature_into_new_clusters(commit, notes, tmp_path
                 check_filters(site, f"filters-{phase}", None)
                 check_grants(site, f"grants-{phase}", None)
                 check_returned(site, f"returned-{phase}", None)
+            if commit in since(EIGHTH):
+                kept = notes["kept"][phase]
+                check_tenant(site, f"tenant-{phase}", None)
+                check_refiltered(site, f"refiltered-{phase}", None)
+                check_woken(site, f"woken-{phase}", kept["woken"])
+                check_progress(site, f"progress-{phase}", kept["progress"])
+                check_flows(site, f"flows-{phase}", kept["flows"])
 
 
 @pytest.mark.parametrize("commit", [THIRD])
@@ -389,7 +415,7 @@ def test_an_export_continues(spark, notes, tmp_path, phase):
 
 
 @pytest.mark.parametrize("commit", since(SEVENTH))
-def test_saved_tables_give_the_report_of_a_replay(spark, notes, tmp_path):
+def test_saved_tables_give_the_report_of_a_replay(spark, commit, notes, tmp_path):
     import pyarrow.parquet as pq
 
     root = tmp_path / "analyzed"
@@ -401,7 +427,10 @@ def test_saved_tables_give_the_report_of_a_replay(spark, notes, tmp_path):
         assert set(released.schema) <= set(current.schema)
     report, replayed_intervals = compat_saved_tables.analyze(spark, root, "tables")
     assert report == expected
-    # Released tables lack the queues' limits, so they are made again, once.
+    if commit in since(EIGHTH):
+        assert replayed_intervals == notes["kept"]["analyzed"] < intervals
+        return
+    # The tables of 0.7.0 lack the queues' limits, so they are made again, once.
     assert replayed_intervals == intervals
     _, replayed_again = compat_saved_tables.analyze(spark, root, "tables")
     assert replayed_again == 0 < notes["kept"]["analyzed"]

@@ -153,6 +153,7 @@ def test_released_tools_work_until_an_opt_in_and_then_ask_for_an_upgrade(tree_of
         assert "upgrade raftq" in found[name]
 
 
+@pytest.mark.soak
 def test_the_tools_of_level_7_work_with_both_on_current_nodes(tree_of, tmp_path):
     with with_tools(tree_of(SEVENTH), tmp_path) as (client, failures):
         add_filter(client)
@@ -160,6 +161,7 @@ def test_the_tools_of_level_7_work_with_both_on_current_nodes(tree_of, tmp_path)
         assert failures() == {}
 
 
+@pytest.mark.soak
 def test_a_change_waits_for_a_rolling_upgrade_and_keeps_the_backlog(tree_of, tmp_path):
     released = tree_of(SEVENTH)
     with Nodes(tmp_path, 3) as nodes:

@@ -13,6 +13,7 @@ from raftq.limits import SECOND
 
 pytestmark = [
     pytest.mark.cluster,
+    pytest.mark.soak,
     pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses"),
 ]
 

@@ -81,6 +81,7 @@ def log_levels(url, groups):
     return [replay.machine.level for replay in asyncio.run(replay_all())]
 
 
+@pytest.mark.soak
 def test_a_rolling_upgrade_frees_queues_and_a_held_level_keeps_the_way_back(seventh, tmp_path):
     archive = tmp_path / "archive"
     with released_cluster(seventh, tmp_path) as (nodes, client):
@@ -167,6 +168,7 @@ def test_released_clients_workers_and_gateways_work(seventh, raised):
     run_check(seventh, "applications", raised.url)
 
 
+@pytest.mark.soak
 def test_released_backups_and_standbys_copy_to_nodes_of_both_releases(seventh, raised, tmp_path):
     with current_node(tmp_path / "restored") as restored, current_node(tmp_path / "west") as west:
         run_check(seventh, "copies", raised.url, tmp_path, restored.url, west.url)

@@ -13,6 +13,7 @@ import compat_limited
 import compat_services
 import pytest
 from compat_archive import clusters
+from compat_eighth_services import EIGHTH_SERVICES
 from compat_fifth_services import FIFTH_SERVICES
 from compat_load import (
     check_healthy,
@@ -27,6 +28,7 @@ from compat_load import (
 from compat_moves import with_pipelines
 from compat_processes import (
     CURRENT,
+    EIGHTH,
     FIFTH,
     FOURTH,
     HERE,
@@ -45,7 +47,7 @@ from compat_processes import (
     wait_for,
 )
 from compat_seventh_services import SEVENTH_SERVICES
-from compat_site import DAY, PASSWORD, Site, drain, gateway, numbered, sqs
+from compat_site import DAY, PASSWORD, Site, drain, gateway, numbered, settle, sqs
 from compat_sixth_services import SIXTH_SERVICES
 from compat_third_services import THIRD_SERVICES
 
@@ -492,6 +494,7 @@ def test_a_rolling_upgrade_from_level_6_loses_nothing(tree_of, tmp_path):
         check_healthy(nodes)
 
 
+@pytest.mark.soak
 def test_a_rolling_upgrade_from_level_7_loses_nothing(tree_of, tmp_path):
     """The release has a backlog, removed keys, filters, returned letters and jobs. One node returns to it on the way."""
     released = tree_of(SEVENTH)
@@ -517,6 +520,105 @@ def test_a_rolling_upgrade_from_level_7_loses_nothing(tree_of, tmp_path):
                 check(site, name, kept[name])
         check_healthy(nodes)
         check_refuses_the_data(nodes, "n3", released)
+
+
+@contextmanager
+def with_services(site, services, suffix):
+    """Fills these services before the block, and checks them after it."""
+    kept = {name: fill(site, f"{name}-{suffix}") for name, (fill, _) in services.items()}
+    yield
+    for name, (_, check) in services.items():
+        check(site, f"{name}-{suffix}", kept[name])
+
+
+def test_a_rolling_upgrade_from_level_8_loses_nothing(tree_of, tmp_path):
+    """Both versions have level 8, so all nodes return to the release. A backlog waits through both ways."""
+
+    def roll_to(tree):
+        for name in nodes.names:
+            restart(nodes, name, tree)
+            progress()
+        wait_for_level(nodes, 8)
+
+    released = tree_of(EIGHTH)
+    earlier = SIXTH_SERVICES | SEVENTH_SERVICES
+    del earlier["grants"]  # This cluster has no users.
+    with Nodes(tmp_path, 3) as nodes:
+        for name in nodes.names:
+            nodes.start(name, released)
+        wait_for_level(nodes, 8)
+        with (
+            raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client,
+            gateway(nodes.url) as endpoint,
+        ):
+            site = SimpleNamespace(east=client, east_url=nodes.url, gateway=endpoint)
+            with with_services(site, earlier, "both"), with_backlog(nodes.url):
+                with with_services(site, EIGHTH_SERVICES, "up"), under_load(nodes.url) as progress:
+                    roll_to(CURRENT)
+                client.delete_queue("load", force=True)
+                with (
+                    with_services(site, EIGHTH_SERVICES, "back"),
+                    under_load(nodes.url) as progress,
+                ):
+                    roll_to(released)
+            assert {nodes.status(name)["version"] for name in nodes.names} == {"0.8.0"}
+        check_healthy(nodes)
+
+
+def is_only_in_kept_files(data, body):
+    try:
+        holders = {each.suffix for each in data.glob("group-*/*.*") if body in each.read_bytes()}
+    except FileNotFoundError:  # Compaction is at work.
+        return False
+    return holders == {".kept"}
+
+
+def test_the_release_serves_a_backlog_from_a_replica_that_has_installed_a_snapshot(
+    tree_of, tmp_path
+):
+    """A node misses half of a backlog while the others compact. It catches up, and all are rolled back."""
+
+    def have_others_compacted():
+        for _ in range(10):
+            client.send_many("churn", compat_aged.JOBS)
+            settle(client, "churn", len(compat_aged.JOBS))
+        return all(is_only_in_kept_files(tmp_path / name, bodies[-1]) for name in ("n1", "n2"))
+
+    def applied_index(name):
+        """Zero while the node's replica lacks messages."""
+        for each in nodes.status(name).get("groups", ()):
+            if each["group"] == group and not each["holes"] and not each.get("is_incomplete"):
+                return each["applied_index"]
+        return 0
+
+    def wait_for_n3():
+        wait_for("n1", lambda: applied_index("n1"))
+        goal = applied_index("n1")
+        wait_for("n3 to catch up", lambda: applied_index("n3") >= goal)
+
+    bodies = [b"backlog %03d" % number for number in range(200)]
+    options = {"audit_retention": 0, "compression": "none"}
+    with Nodes(tmp_path, 3, ("-c", compat_aged.SMALL_FILES)) as nodes:
+        for name in nodes.names:
+            nodes.start(name, CURRENT, "--max-feature-level", 8)
+        wait_for_level(nodes, 8)
+        with raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client:
+            client.create_queue("backlog", **options)
+            client.create_queue("churn", colocate_with="backlog", **options)
+            group = client.describe_queue("backlog").partitions[0].group
+            client.send_many("backlog", bodies[:100])
+            wait_for_n3()
+            nodes.stop("n3")
+            client.send_many("backlog", bodies[100:])
+            wait_for("the compaction", have_others_compacted)
+            nodes.start("n3", CURRENT, "--max-feature-level", 8)
+            wait_for_n3()
+            for name in reversed(nodes.names):
+                restart(nodes, name, tree_of(EIGHTH))
+            wait_for_n3()
+            client.cluster.transfer(group, "n3")
+            assert drain(client, "backlog", len(bodies)) == bodies
+        check_healthy(nodes)
 
 
 WITH_THREE_QUEUES = """

@@ -26,6 +26,9 @@ RELEASED = {
     """,
     6: "ERASURE READY_CANCELS REMOVAL SEQUENCE_GAPS SPLIT_BATCHES",
     7: "FILTERS SUBSCRIPTION_GRANTS",
+    8: """
+        BULK_EXPIRY FILTER_CHANGES FULL_KEY_SCANS HOST_PLANNING JOINT_MOVES SCATTERED_JOINS WAKES
+    """,
 }
 RULES = {name: rule for name, rule in vars(levels).items() if isinstance(rule, levels.Rule)}
 

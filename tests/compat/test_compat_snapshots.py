@@ -3,7 +3,7 @@
 import pickle
 
 import pytest
-from compat_processes import FIFTH, LEVELS, SECOND, SEVENTH, SIXTH, THIRD, run_script
+from compat_processes import EIGHTH, FIFTH, LEVELS, SECOND, SEVENTH, SIXTH, THIRD, run_script
 from compat_snapshots import saved
 
 from raftq.batch import encode, encode_stamp
@@ -55,6 +55,7 @@ def failed_backlog(level, **options):
         (FIFTH, [{}, {"ordering": "key"}, {"retain": "log", "index_keys": True}]),
         (SIXTH, [{"index_keys": True, "keep_last": 1, "forget_keys": True}]),
         (SEVENTH, [{"ordering": "key", "priorities": 3}]),
+        (EIGHTH, [{"ordering": "key", "priorities": 3}, {"fair": True, "message_ttl": 60}]),
     ],
 )
 def test_snapshots_and_digests_equal_those_of_the_release(tree_of, commit, kinds, tmp_path):

@@ -12,17 +12,17 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from compat_processes import CURRENT, RELEASES, spawn, wait_for
+from compat_processes import CURRENT, LEVELS, RELEASES, spawn, wait_for
 
 from raftq.embedded import Node
 
 pytestmark = pytest.mark.cluster
 
-HOLDER = """
+HOLDER = f"""
 import os, signal, sys, time
 from raftq.embedded import Node
 
-with Node(data="data", run_in="process", max_feature_level=7) as node:
+with Node(data="data", run_in="process", max_feature_level={LEVELS[RELEASES[-1]]}) as node:
     first = node.pid
     print("running", flush=True)
     input()
