@@ -150,6 +150,8 @@ class RepairFetcher:
         if not self.is_open:
             if self._has_begun:
                 self._finished()
+            # A write may end after compaction has removed its hole. Its deadline would keep the loop spinning.
+            self.deadline = NEVER
             return False
         self._advance_if_due(now)
         return self.is_open
@@ -213,7 +215,6 @@ class RepairFetcher:
 
     def _finished(self) -> None:
         self._has_begun = False
-        self.deadline = NEVER
         self._drop_chunks()
         self._hole = None
         self._awaited_peer = None
