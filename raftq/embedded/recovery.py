@@ -63,12 +63,17 @@ class QuorumRecovery:
         """An earlier decision that has not been carried out yet. Raises: Corrupted, OSError."""
         return recover.decided(self._environment)
 
-    def finish(self) -> None:
-        """Carry out the decision; call it once. Durable on return. Raises: Corrupted, OSError."""
-        asyncio.run(self._finish())
+    def finish(self, *, accepts_loss: bool = False) -> None:
+        """Carry out the decision; call it once. Durable on return.
 
-    async def _finish(self) -> None:
-        recover.finish(self._environment)
+        `accepts_loss` gives up what has been lost since the decision.
+
+        Raises: Corrupted, OSError.
+        """
+        asyncio.run(self._finish(accepts_loss=accepts_loss))
+
+    async def _finish(self, *, accepts_loss: bool) -> None:
+        recover.finish(self._environment, accepts_loss=accepts_loss)
 
     def inspect(self) -> tuple[str, list[ReplicaReport]]:
         """The node's name, and a report on each of its replicas.
@@ -107,8 +112,7 @@ class QuorumRecovery:
     ) -> None:
         """Check that these groups can be recovered here, leaving out the `skipped` ones.
 
-        With `accepts_loss`, their replicas may lack old messages that were kept outside the Raft log.
-        The recovery discards those.
+        With `accepts_loss`, their replicas may have lost messages or entries. The recovery gives those up.
 
         Raises: InvalidArgument.
         """
@@ -121,6 +125,14 @@ class QuorumRecovery:
                 "--undo-rejoin and then recover the whole cluster"
             )
         recover.check(self._identity, self._reports, groups, skipped, accepts_loss=accepts_loss)
+
+    def needed_bytes(self, groups: list[GroupId]) -> int:
+        """The free disk space that the recovery of these groups takes, as of the last inspection."""
+        return recover.needed_bytes(self._reports, groups)
+
+    def check_space(self, needed_bytes: int) -> None:
+        """Check that the directory's disk has this much free space. Raises: InvalidArgument."""
+        recover.check_space(self._disk, needed_bytes)
 
     def is_rejoining(self) -> bool:
         """Whether the directory was prepared to rejoin, and still waits to be replaced."""
@@ -153,7 +165,7 @@ class QuorumRecovery:
 
         With `rejoins`, the directory becomes a replacement for its own node.
 
-        Raises: OSError, in which case nothing was decided.
+        Raises: InvalidArgument if it does not fit on the disk, or OSError. In both cases nothing was decided.
         """
         assert self._identity is not None, "call inspect first"
         return recover.decide(

@@ -154,7 +154,7 @@ class Identity:
 
 def stored(disk: Disk, *, boot: int) -> Identity | None:
     """The stored identity, or None. Does not check the name. Raises: Corrupted, OSError."""
-    payload = small_file.load(disk, PATH)
+    payload = small_file.load(disk, PATH, corrects=True)
     return None if payload is None else decode(payload, boot=boot)
 
 

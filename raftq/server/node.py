@@ -114,6 +114,7 @@ from raftq.server.registry.links import Dial, ShardLinks
 from raftq.server.registry.records import RegistryOperations
 from raftq.server.registry.shards import ShardOperations
 from raftq.server.replicas import recover
+from raftq.server.replicas.small_files import correct_small_files
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.announcements import LeaderAnnouncements
 from raftq.server.routing.calls import NodeCalls
@@ -177,6 +178,7 @@ class Node:
         self._on_failure = on_failure
         environment.disk.lock()
         try:
+            correct_small_files(environment.disk)
             # If, once wiped, it formed a second cluster.
             is_wiped = rival.set_aside(environment.disk)
             decision = recover.finish(environment)

@@ -20,6 +20,7 @@ from xxhash import xxh3_64_intdigest
 from raftq.env import Disk
 from raftq.errors import Corrupted
 from raftq.limits import FORMAT_VERSION, MIB
+from raftq.storage.bit_flips import correct_bit
 
 TEMPORARY: Final = ".tmp"
 """The suffix of an unfinished file. Recovery deletes such files."""
@@ -116,8 +117,10 @@ def save_later(
     file.sync(synced)
 
 
-def load(disk: Disk, path: str) -> bytes | None:
+def load(disk: Disk, path: str, *, corrects: bool = False) -> bytes | None:
     """The payload last saved, or None if there is no such file.
+
+    With `corrects`, one flipped bit is corrected in the result. The file stays as it is.
 
     Raises: Corrupted, OSError.
     """
@@ -126,4 +129,19 @@ def load(disk: Disk, path: str) -> bytes | None:
     except FileNotFoundError:
         return None
     with closing(file):
-        return decode(file.read(0, MAX_PAYLOAD_BYTES + 64), path)
+        data = file.read(0, MAX_PAYLOAD_BYTES + 64)
+    return decode(corrected(data) if corrects else data, path)
+
+
+def corrected(data: bytes) -> bytes:
+    """A file's bytes with one flipped bit corrected. Any other bytes are returned as they are."""
+    candidate = bytearray(data)
+    checksum_end = _HEADER.size + _CHECKSUM.size
+
+    def is_valid() -> bool:
+        checksum = xxh3_64_intdigest(candidate[: _HEADER.size] + candidate[checksum_end:])
+        return candidate[_HEADER.size : checksum_end] == _CHECKSUM.pack(checksum)
+
+    if not is_valid():
+        correct_bit(candidate, range(len(data)), is_valid, cost_bytes=3 * len(data))
+    return bytes(candidate)

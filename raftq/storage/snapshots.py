@@ -77,6 +77,17 @@ def encode_header(meta: SnapshotMeta, incarnation: int) -> bytes:
     return head + CHECKSUM.pack(xxh3_64_intdigest(head, seed_of(incarnation, meta.index)))
 
 
+def encode_file(meta: SnapshotMeta, slices: Iterable[bytes], incarnation: int) -> Iterator[bytes]:
+    """The bytes of a whole snapshot file, for a writer that may block."""
+    yield encode_header(meta, incarnation)
+    state = xxh3_64()
+    for data in filter(None, slices):
+        framed = _LENGTH.pack(len(data)) + data
+        state.update(framed)
+        yield framed
+    yield _LENGTH.pack(_END) + CHECKSUM.pack(state.intdigest())
+
+
 def read_header(file: ReadableFile, incarnation: int) -> tuple[SnapshotMeta, int]:
     """The snapshot's metadata, and the position of its body.
 

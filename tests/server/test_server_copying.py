@@ -6,13 +6,13 @@ import pytest
 from support.server_world import World
 from xxhash import xxh3_64_intdigest
 
-from raftq.errors import Corrupted
 from raftq.raft import Membership
 from raftq.raft.entry import COMMANDS, Command, build
 from raftq.raft.ready import SnapshotMeta, Write
 from raftq.server.replicas import copying
 from raftq.server.replicas.copying import copy_log
 from raftq.storage.group_log import Condition, GroupLog
+from raftq.storage.salvage import SalvagedLog
 from raftq.storage.snapshots import encode_header, snapshot_name
 
 MEMBERS = Membership((4, 5, 6))
@@ -103,7 +103,7 @@ def test_all_that_verifies_is_in_the_copy(offline, behind_snapshot, monkeypatch)
     def work():
         index, chain = offline.fill(30, behind_snapshot=behind_snapshot)
         before = {path: offline.disk.contents(path) for path in offline.disk.paths()}
-        copy_log(offline.environment, SOURCE, TARGET, incarnation=NEW)
+        copy_log(offline.environment, SalvagedLog(offline.disk, SOURCE), TARGET, incarnation=NEW)
         for path, content in before.items():
             assert offline.disk.contents(path) == content, "the old directory is only read"
         log = offline.open(TARGET, NEW)
@@ -128,7 +128,9 @@ def test_a_copy_that_was_cut_is_begun_anew(offline):
     def work():
         index, chain = offline.fill(5, behind_snapshot=True)
         for _ in range(2):
-            copy_log(offline.environment, SOURCE, TARGET, incarnation=NEW)
+            copy_log(
+                offline.environment, SalvagedLog(offline.disk, SOURCE), TARGET, incarnation=NEW
+            )
         log = offline.open(TARGET, NEW)
         assert log.chain(index) == chain
         log.close()
@@ -137,12 +139,14 @@ def test_a_copy_that_was_cut_is_begun_anew(offline):
     assert offline.run(work)
 
 
-def test_what_lacks_its_snapshot_or_an_entry_is_not_copied(offline):
+def test_entries_are_not_copied_without_the_snapshot_that_they_follow(offline):
     def work():
         offline.fill(5, behind_snapshot=True)
         offline.disk.flip_bit(f"{SOURCE}/{snapshot_name(META.index)}", 200)
-        with pytest.raises(Corrupted, match="starts from is lost"):
-            copy_log(offline.environment, SOURCE, TARGET, incarnation=NEW)
-        return True
+        salvaged = SalvagedLog(offline.disk, SOURCE)
+        copy_log(offline.environment, salvaged, TARGET, incarnation=NEW)
+        log = offline.open(TARGET, NEW)
+        log.close()
+        return list(salvaged.gaps()), log.last_index, log.state.term
 
-    assert offline.run(work)
+    assert offline.run(work) == ([(1, 100)], 0, 9)

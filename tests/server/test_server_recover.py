@@ -351,27 +351,6 @@ def test_group_0_is_recovered_with_all_others_or_not_at_all(world):
     assert recover.PATH not in offline.disk.names("")
 
 
-def test_a_log_with_a_hole_is_no_survivor(world):
-    queue = begun(world)
-    group = queue["partitions"][0]["group"]
-    for _ in range(20):
-        publish_somewhere(world, queue, 0)
-    world.run(1)
-    lose_all_but(world, "n1")
-    offline = Offline(world, "n1")
-    disk = offline.disk
-    directory = identities.group_directory(group)
-    stored = read_replica(disk.names(directory), lambda name: disk.open(f"{directory}/{name}"))
-    live = stored.ranges[0]
-    path = f"{directory}/{live.name}"
-    disk.flip_bit(path, live.start + (live.stop - live.start) // 2)
-    (held,) = [each for each in offline.holdings() if each.group == group]
-    assert held.condition == "damaged"
-    assert "lost here" in held.obstacle
-    with pytest.raises(InvalidArgument, match="use another survivor"):
-        offline.decide()
-
-
 def test_a_replica_that_was_still_arriving_does_not_prevent_recovering_the_others():
     with Growing() as world:
         world.fill().grow("n4")
@@ -524,7 +503,7 @@ def test_a_compacted_replica_that_has_lost_the_truncation_with_its_tail_is_recov
 
 
 @pytest.mark.parametrize("uses_kept_files", [False, True])
-def test_a_replica_with_a_snapshot_but_without_its_messages_is_refused(uses_kept_files):
+def test_a_replica_with_a_snapshot_but_without_its_messages_needs_consent(uses_kept_files):
     with Growing(groups=1, tuning=SMALL) as world:
         world.fill()
         if uses_kept_files:
@@ -547,11 +526,17 @@ def test_a_replica_with_a_snapshot_but_without_its_messages_is_refused(uses_kept
         assert not any(each.obstacle for each in Offline(world, "n1").holdings())
         offline = Offline(world, "n4")
         assert recover.whole_node(offline.holdings()) == [0]
-        with pytest.raises(InvalidArgument, match="not yet its messages"):
+        with pytest.raises(InvalidArgument, match="--accept-loss"):
             offline.decide([0, 1])
+        offline.decide([0, 1], accepts_loss=True)
+        world.start("n4")
+        client = AsyncClient("n4:70", outside=world.client_environment)
+        assert world.call(client.receive("q", wait=5)) == []
+        world.call(client.send("q", b"new"))
+        assert [each.body for each in world.call(client.receive("q", wait=5))] == [b"new"]
 
 
-def test_a_snapshot_that_would_replace_the_log_must_be_moved_away_first():
+def test_a_snapshot_beyond_the_log_keeps_the_messages_of_that_log():
     """The node has stopped between the download of a snapshot and its installation."""
     with Growing(groups=1, tuning=SMALL) as world:
         world.fill().run(1)
@@ -567,10 +552,9 @@ def test_a_snapshot_that_would_replace_the_log_must_be_moved_away_first():
         before[snapshot] = offline.disk.contents(snapshot)
         world.wipe("n3")
         restore(offline.disk, before)
-        with pytest.raises(InvalidArgument, match=snapshot.removeprefix("group-1/")):
+        with pytest.raises(InvalidArgument, match="--accept-loss"):
             offline.decide([0, 1])
-        offline.disk.lose_file(snapshot)
-        offline.decide([0, 1])
+        offline.decide([0, 1], accepts_loss=True)
         world.start("n3")
         world.client = AsyncClient("n3:70", outside=world.client_environment)
         world.check_messages()

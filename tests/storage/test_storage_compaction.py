@@ -17,6 +17,7 @@ from raftq.sim.environment.disk import SimulatedCrash
 from raftq.storage import horizon as horizons
 from raftq.storage.group_log import Condition, GroupLog, Sizes, suffix
 from raftq.storage.reader import read_replica
+from raftq.storage.salvage import SalvagedLog
 
 
 def check(world: World, live: set[int], *, base: int = 0) -> None:
@@ -364,7 +365,7 @@ def test_a_copy_of_a_log_that_let_go_holds_what_it_held(released, tmp_path):
     }
     world.log.close()
     outside = SimpleNamespace(disk=world.disk, clock=world.time, boot=world.boot)
-    copy_log(outside, "group-1", "group-9", incarnation=77)
+    copy_log(outside, SalvagedLog(world.disk, "group-1"), "group-9", incarnation=77)
     for _ in range(2):
         copy = GroupLog.open(world.disk, world.time, "group-9", incarnation=77, boot=world.boot)
         assert (copy.condition, copy.damage) == (Condition.OK, ())

@@ -16,6 +16,7 @@ from raftq.storage.group_log import GroupLog
 from raftq.storage.offline import open_directory
 from raftq.storage.reader import entries_in, read_replica
 from raftq.storage.reading import batches_in
+from raftq.storage.salvage import SalvagedLog
 from raftq.storage.walk import Condition
 
 LIVE = {0, 31}
@@ -103,7 +104,7 @@ def test_a_copy_of_a_log_that_let_go_is_as_good(steps):
         release(world, base)
     world.kill()
     environment = Environment(world.time, world.disk, None, None, world.boot)
-    copy_log(environment, "group-1", "group-2", incarnation=77)
+    copy_log(environment, SalvagedLog(world.disk, "group-1"), "group-2", incarnation=77)
     disk = world.disk
     log = GroupLog.open(disk, world.time, "group-2", incarnation=77, boot=world.boot)
     assert (log.condition, log.damage, log.holes) == (Condition.OK, (), [])

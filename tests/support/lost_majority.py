@@ -44,11 +44,11 @@ class Offline:
         identity = identities.stored(environment.disk, boot=environment.boot)
         return inspect_all(environment.disk, identity, manifest.load(environment.disk))
 
-    def decide(self, groups=GROUPS):
+    def decide(self, groups=GROUPS, *, accepts_loss=False):
         def work(environment):
             identity = identities.stored(environment.disk, boot=environment.boot)
             holdings = inspect_all(environment.disk, identity, manifest.load(environment.disk))
-            recover.check(identity, holdings, list(groups))
+            recover.check(identity, holdings, list(groups), accepts_loss=accepts_loss)
             return recover.decide(environment, identity, holdings, list(groups))
 
         return self.run(work)

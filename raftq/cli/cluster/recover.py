@@ -46,7 +46,7 @@ _UNMARKED: Final = (
 )
 _CHOICE: Final = (
     "Among several survivors choose, for each group, the one with the highest 'last term', then the "
-    "highest 'last index'. Prefer one that has lost no kept messages."
+    "highest 'last index'. Weigh that against the messages that it has lost; --survivors does."
 )
 _WHOLE: Final = (
     "The cluster gets a new id and continues from this node. Do not restart other nodes with their "
@@ -94,7 +94,7 @@ UndoOption = Annotated[
 ]
 AcceptLossOption = Annotated[
     bool,
-    typer.Option("--accept-loss", help="Discard the kept messages that these replicas have lost."),
+    typer.Option("--accept-loss", help="Give up the messages and entries that are listed as lost."),
 ]
 FromOption = Annotated[
     str | None,
@@ -186,7 +186,9 @@ def recover(
         recoveries = [locks.enter_context(QuorumRecovery(each)) for each in directories]
         if pending := [(each, found) for each in recoveries if (found := each.pending())]:
             for recovery, decision in pending:
-                _finish_first(recovery, decision, dry_run=dry_run, as_json=as_json)
+                _finish_first(
+                    recovery, decision, dry_run=dry_run, as_json=as_json, accepts_loss=accept_loss
+                )
             return
         nodes = [_InspectedNode(recovery, *recovery.inspect()) for recovery in recoveries]
         if undo_rejoin:
@@ -209,12 +211,21 @@ def recover(
             for node, plan in planned:
                 _show(node.name, node.replicas, node.recovery.moved_aside(), plan)
         changing = [(node, plan) for node, plan in planned if plan.is_change or everything]
-        # All are checked before any is changed, so that a refused command can be repeated.
-        for node, plan in changing:
-            node.recovery.check(plan.groups, plan.skipped, accepts_loss=accept_loss)
+        _check_plans(changing, accepts_loss=accept_loss)
         if changing and not (dry_run or yes):
             _confirm(nodes[0].name, as_json=as_json)
         _report(planned, {} if dry_run else _carry_out(changing), as_json=as_json)
+
+
+def _check_plans(
+    changing: list[tuple[_InspectedNode, _RecoveryPlan]], *, accepts_loss: bool
+) -> None:
+    """Check all directories before any is changed, so that a refused command can be repeated."""
+    # The processes of a node usually share one disk.
+    needed_bytes = sum(node.recovery.needed_bytes(plan.groups) for node, plan in changing)
+    for node, plan in changing:
+        node.recovery.check(plan.groups, plan.skipped, accepts_loss=accepts_loss)
+        node.recovery.check_space(needed_bytes)
 
 
 def _carry_out(changing: list[tuple[_InspectedNode, _RecoveryPlan]]) -> dict[str, RecoveryDecision]:
@@ -321,6 +332,7 @@ class _ReportedReplica(msgspec.Struct):
     last_index: int
     obstacle: str
     lost_messages: int = 0
+    published: int = 0
 
 
 class _SurvivorReport(msgspec.Struct):
@@ -342,24 +354,32 @@ def _read_survivors(path: Path) -> list[SurvivorReport]:
             f"{path} must hold the output of `raftq cluster recover --data DIR --json` for each "
             f"survivor: {error}"
         ) from error
-    return [
-        SurvivorReport(
-            report.node,
-            report.origin,
-            {g.group: (g.last_term, g.last_index) for g in report.groups if not g.obstacle},
-            frozenset(g.group for g in report.groups if g.lost_messages),
-        )
-        for report in reports
-    ]
+    return [_survivor_of(report) for report in reports]
+
+
+def _survivor_of(report: _SurvivorReport) -> SurvivorReport:
+    usable = [each for each in report.groups if not each.obstacle]
+    return SurvivorReport(
+        report.node,
+        report.origin,
+        positions={each.group: (each.last_term, each.last_index) for each in usable},
+        lost={each.group: each.lost_messages for each in usable},
+        published={each.group: each.published for each in usable if each.published},
+    )
 
 
 def _finish_first(
-    recovery: QuorumRecovery, pending: RecoveryDecision, *, dry_run: bool, as_json: bool
+    recovery: QuorumRecovery,
+    pending: RecoveryDecision,
+    *,
+    dry_run: bool,
+    as_json: bool,
+    accepts_loss: bool,
 ) -> None:
     """Finish a recovery that was interrupted, in place of starting a new one."""
     groups = [row.group for row in pending.rows]
     if not dry_run:
-        recovery.finish()
+        recovery.finish(accepts_loss=accepts_loss)
     are_versions_void = not dry_run and _voids_versions(pending)
     if are_versions_void:
         warn_of_void_versions("recovery", as_json=as_json)
@@ -431,6 +451,8 @@ def _show(name: str, replicas: list[ReplicaReport], aside: list[str], plan: _Rec
     for held in replicas:
         for problem in held.problems:
             print_text(f"group {held.group}: {problem}")
+        if held.condition == "damaged" and not (held.needs_consent or held.obstacle):
+            print_text(f"group {held.group}: no message is known to be lost by this damage")
         if held.condition == "amnesiac":
             print_text(
                 f"group {held.group}: this replica has lost durable state, possibly "
@@ -502,7 +524,13 @@ def _result(
                 "voters": held.membership.voters,
                 "problems": held.problems,
                 "obstacle": held.obstacle,
-                "lost_messages": held.losses.messages,
+                "lost_messages": held.losses.discarded_messages,
+                "lost": [each._asdict() for each in held.losses.ranges],
+                "dropped": [each._asdict() for each in held.losses.dropped],
+                "dropped_entries": len(held.losses.dropped_entries),
+                "needs_accept_loss": held.needs_consent,
+                "needed_bytes": held.needed_bytes,
+                "published": held.published,
             }
             for held in replicas
         ],

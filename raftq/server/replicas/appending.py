@@ -1,9 +1,10 @@
 """Appends an entry to the log of a replica that is not running, for a forced recovery or a group's restart."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from raftq.ids import NOBODY, Index, Micros, Term, WriteSeq
-from raftq.raft.entry import Command, build
+from raftq.limits import MAX_COMMANDS, MIB
+from raftq.raft.entry import Command, Entry, build
 from raftq.raft.log import RaftLog
 from raftq.raft.ready import Write
 from raftq.storage.group_log import GroupLog
@@ -17,7 +18,7 @@ def append_entry(
     term: Term,
     log_time: Micros,
     commits: bool = False,
-) -> None:
+) -> Entry:
     """Append one entry with these commands. It is durable once the log is closed, which must follow.
 
     `commits` marks it as committed, which only a sole voter may do. Raises: OSError.
@@ -49,3 +50,18 @@ def append_entry(
         ),
         at_close=True,
     )
+    return entry
+
+
+def in_entries(headers: Sequence[bytes]) -> Iterator[list[Command]]:
+    """The commands, in portions that fit into one entry each."""
+    chunk: list[Command] = []
+    size = 0
+    for header in headers:
+        chunk.append(Command(header))
+        size += len(header)
+        if size >= MIB or len(chunk) == MAX_COMMANDS:
+            yield chunk
+            chunk, size = [], 0
+    if chunk:
+        yield chunk

@@ -1,36 +1,40 @@
 """Inspects the replicas in a stopped node's data directory, for `raftq cluster recover`.
 
-Every entry is read and verified against the hash chain; nothing is changed. A replica can be
-recovered if its log has no gap and it knows the members; otherwise `obstacle` gives the reason. A
-learner qualifies, because its log is a prefix of the group's and may be all that is left.
+Every entry is read and verified against the hash chain; nothing is changed. Damage never rules a replica out:
+the report lists what a recovery from it would lose. `obstacle` gives the reason if it cannot stand for its group.
+A learner can, because its log is a prefix of the group's and may be all that is left.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing
-from typing import NamedTuple
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache, partial
+from typing import Final, NamedTuple
 
-from raftq.env import Disk
-from raftq.errors import Corrupted, RaftqError
+from raftq import levels
+from raftq.env import Disk, File
+from raftq.errors import RaftqError
 from raftq.host.identity import Identity, group_directory
-from raftq.ids import METADATA_GROUP, NOBODY, GroupId, Index, ReplicaId, Term
+from raftq.ids import METADATA_GROUP, NOBODY, GroupId, Index, QueueId, ReplicaId, Term
+from raftq.limits import KIB, MIB
+from raftq.metadata import MetadataMachine
 from raftq.raft import Membership
-from raftq.raft import membership as memberships
-from raftq.raft.entry import MEMBERSHIP, commands
-from raftq.raft.ready import SnapshotMeta
-from raftq.server.replicas.losses import LostMessages, find_losses
-from raftq.server.replicas.manifest import ManifestEntry, moved_aside
-from raftq.storage import small_file
-from raftq.storage.offline import OfflineFile, OpenFile
-from raftq.storage.reader import Replica, entries_in, read_replica
-from raftq.storage.recovery import MEMBERS
-from raftq.storage.snapshots import snapshot_name
+from raftq.server.replicas import manifest
+from raftq.server.replicas.bodies import SalvagedBodies, replayed
+from raftq.server.replicas.copying import copy_bytes
+from raftq.server.replicas.losses import LostMessages
+from raftq.server.replicas.manifest import ManifestEntry
+from raftq.storage.reader import read_replica
+from raftq.storage.salvage import SalvagedLog
 from raftq.storage.walk import Condition
 
-NO_MEMBERS = Membership(())
+_APPENDED_BYTES: Final = 64 * KIB
+"""The room for the recovery's own entries and small files, in each group."""
+_COPY_SLACK_BYTES: Final = 2 * MIB
+_BYTES_PER_LOST_RANGE: Final = 32
 
 
 class ReplicaReport(NamedTuple):
-    """What the inspection found in one replica's directory."""
+    """What the inspection found in one replica's directory. The log is described as a recovery would keep it."""
 
     group: GroupId
     replica: ReplicaId
@@ -43,16 +47,21 @@ class ReplicaReport(NamedTuple):
     last_chain: bytes
     commit_index: Index
     membership: Membership
-    """The last one in the log, committed or not."""
+    """The last one that it knows, committed or not."""
     problems: tuple[str, ...]
     obstacle: str
     """Why it cannot be recovered; empty if it can."""
     is_in_transit: bool = False
     """A queue group's replica that was still arriving on this node, or had left it."""
     losses: LostMessages = LostMessages()
-    """The needed messages that it lacks. A recovery from this replica has to give them up."""
     was_voter: bool = False
     """Whether it is a voter in its newest snapshot, or in any entry that its log still has."""
+    needs_consent: bool = False
+    """Whether a recovery gives up data that this replica should have, and so needs `--accept-loss`."""
+    needed_bytes: int = 0
+    """The free disk space that its recovery takes."""
+    published: int = 0
+    """The number of offsets that its partitions have assigned, by which survivors are compared."""
 
     @property
     def unmarked(self) -> int:
@@ -72,171 +81,156 @@ class ReplicaReport(NamedTuple):
         return self.is_voter or (self.was_voter and self.replica in self.membership.learners)
 
 
-def groups_here(disk: Disk) -> list[GroupId]:
-    """The groups that have a replica directory on this disk."""
-    names = [name.removeprefix("group-") for name in disk.names("") if name.startswith("group-")]
-    return sorted(GroupId(int(name)) for name in names if name.isdecimal())
+class SalvagedReplica:
+    """What a recovery keeps of one replica: its log and, in a queue group, its messages.
+
+    Raises: RaftqError if its state cannot be loaded; OSError.
+    """
+
+    def __init__(self, group: GroupId, log: SalvagedLog) -> None:
+        self.log = log
+        self.bodies = bodies = None if group == METADATA_GROUP else SalvagedBodies(log)
+        self.losses = LostMessages(
+            ranges=bodies.lost if bodies else (),
+            dropped=bodies.dropped() if bodies else (),
+            dropped_entries=range(log.last.index + 1, log.known_index + 1),
+        )
+        # Any recovery loses what the replica never had, or has lost with the end of its log.
+        is_log_cut = log.last.index < log.stored.last_index or not log.stored.segments
+        self.needs_consent = is_log_cut or bool(self.losses.ranges)
+        is_elsewhere = log.directory != group_directory(group)
+        self.needs_copy = is_elsewhere or not log.is_as_stored or bool(bodies and bodies.truncates)
+
+    def needed_bytes(self) -> int:
+        """The free disk space that the recovery takes. Raises: OSError."""
+        size = _APPENDED_BYTES + _BYTES_PER_LOST_RANGE * len(self.losses.ranges)
+        if self.bodies is not None:
+            size += self.bodies.moved_bytes + self.bodies.moved_bytes // 20
+        if self.needs_copy:
+            size += _COPY_SLACK_BYTES + copy_bytes(self.log, self.bodies)
+            if self.bodies is not None and self.log.snapshot.index:
+                size += sum(map(len, self.bodies.replay.machine.snapshot()))
+        return size
 
 
 def stored_copies(disk: Disk, group: GroupId, *, aside_only: bool) -> Iterator[tuple[str, Index]]:
     """Name and last index of each directory of the group, those moved aside included."""
     own = group_directory(group)
-    names = [name for name in moved_aside(disk) if name.startswith(f"{own}.")]
+    names = [name for name in manifest.moved_aside(disk) if name.startswith(f"{own}.")]
     for name in names if aside_only or not disk.names(own) else [own, *names]:
-        yield name, read_replica(disk.names(name), _opener(disk, name)).last_index
+        yield name, read_replica(disk.names(name), partial(_open_in, disk, name)).last_index
 
 
-def _opener(disk: Disk, directory: str) -> Callable[[str], OfflineFile]:
-    return lambda name: disk.open(f"{directory}/{name}")
+def _open_in(disk: Disk, directory: str, name: str) -> File:
+    return disk.open(f"{directory}/{name}")
 
 
 def inspect_all(
     disk: Disk, identity: Identity, entries: dict[GroupId, ManifestEntry]
 ) -> list[ReplicaReport]:
     """Inspect every replica, in group order. Reads each log to its end. Raises: OSError."""
-    found = []
-    for group in groups_here(disk):
-        # The manifest is this node's list of the replicas that it has created.
-        row = entries.get(group)
-        replica = row.replica if row is not None else ReplicaId(0)
-        if group == METADATA_GROUP and row is None:
-            replica = identity.metadata_replica()
-        is_finished = group == METADATA_GROUP or (row is not None and row.is_finished)
-        report = inspect_replica(
-            disk, group, replica, is_finished=is_finished and replica != NOBODY
-        )
-        if group != METADATA_GROUP and row is not None:
-            # A new replica fetches the messages from before its log last.
-            is_sound = bool(report.losses.ranges) or (
-                report.condition == "ok" and not report.problems
+    inspection = Inspection(disk, identity, entries)
+    return [inspection.own_replica(group) for group in manifest.groups_here(disk)]
+
+
+class Inspection:
+    """Reports on the replicas of one data directory, whose manifest has `entries`."""
+
+    def __init__(
+        self, disk: Disk, identity: Identity, entries: dict[GroupId, ManifestEntry]
+    ) -> None:
+        self._disk = disk
+        self._identity = identity
+        self._entries = entries
+        self._metadata = cache(self._replay_metadata)
+
+    def own_replica(self, group: GroupId) -> ReplicaReport:
+        """Inspect the group's own directory. Raises: OSError."""
+        row = self._entries.get(group, manifest.NOTHING)
+        if group == METADATA_GROUP:
+            return self._report(
+                group, row.replica or self._identity.metadata_replica(), self._log(group)
             )
-            is_in_transit = (is_sound and not report.is_established) or not is_finished
-            report = report._replace(is_in_transit=is_in_transit)
-        found.append(report)
-    return found
+        report = self._report(group, row.replica, self._log(group))
+        if not row.is_finished:
+            obstacle = "its directory was still being created, or was being deleted"
+            return report._replace(obstacle=obstacle, is_in_transit=group in self._entries)
+        # A voter whose damage hides its vote must not be left out unnoticed.
+        knows_members = bool(report.membership.voters) and not report.losses.dropped_entries
+        is_sure = knows_members or report.condition == "ok"
+        return report._replace(is_in_transit=is_sure and not report.is_established)
 
+    def moved_aside(self, group: GroupId, directory: str) -> ReplicaReport:
+        """Inspect a directory that was moved aside. Raises: OSError."""
+        log = SalvagedLog(self._disk, directory, incarnation=manifest.incarnation_in(directory))
+        return self._report(group, NOBODY, log)
 
-def inspect_replica(
-    disk: Disk, group: GroupId, replica: ReplicaId, *, is_finished: bool = True, directory: str = ""
-) -> ReplicaReport:
-    """One replica, in the group's directory unless another is named. Raises: OSError."""
-    directory = directory or group_directory(group)
-    open_file = _opener(disk, directory)
-    names = disk.names(directory)
-    stored = read_replica(names, open_file)
-    last_term, history, gaps = _read_entries(stored, open_file)
-    membership = history[-1]
-    if membership == NO_MEMBERS:
-        membership = first_membership(disk, directory)
-    has_lost_state = stored.condition is Condition.AMNESIAC or "amnesiac" in names
-    condition = "amnesiac" if has_lost_state else stored.condition.value
-    report = ReplicaReport(
-        group=group,
-        replica=replica,
-        condition=condition,
-        term=stored.term,
-        first_index=stored.first_index,
-        last_index=stored.last_index,
-        last_term=last_term,
-        last_chain=stored.last_chain,
-        commit_index=stored.commit_index,
-        membership=membership,
-        problems=(*stored.problems, *gaps),
-        obstacle="",
-        was_voter=any(each.is_voter(replica) for each in history),
-    )
-    if obstacle := _obstacle(report, stored, gaps, is_finished=is_finished):
-        return report._replace(obstacle=obstacle)
-    losses = _losses(group, stored, names, open_file)
-    return report._replace(
-        condition="damaged" if losses.ranges and condition == "ok" else condition,
-        problems=(*report.problems, *losses.describe()),
-        obstacle=losses.obstacle,
-        losses=losses,
-    )
+    def _log(self, group: GroupId) -> SalvagedLog:
+        own = self._entries.get(group, manifest.NOTHING).incarnation
+        incarnation = own or self._identity.incarnation
+        return SalvagedLog(self._disk, group_directory(group), incarnation=incarnation)
 
-
-def _losses(
-    group: GroupId, stored: Replica, names: Sequence[str], open_file: OpenFile
-) -> LostMessages:
-    snapshot = newest_snapshot(stored)
-    if group == METADATA_GROUP or snapshot is None:
-        return LostMessages()
-    if not _leads_to(stored, snapshot, open_file):
-        # Opening the replica would discard its log, and the group could elect no leader.
-        return LostMessages(
-            obstacle=f"its file {snapshot_name(snapshot.index)} has no messages and would replace "
-            "its log (move that file away to recover the older state)"
+    def _report(self, group: GroupId, replica: ReplicaId, log: SalvagedLog) -> ReplicaReport:
+        stored = log.stored
+        history = log.memberships()
+        _, membership = history[-1]
+        is_amnesiac = stored.condition is Condition.AMNESIAC or manifest.AMNESIAC in log.names
+        gaps = [f"entries {first} to {last} are lost here" for first, last in log.gaps()]
+        report = ReplicaReport(
+            group=group,
+            replica=replica,
+            condition="amnesiac" if is_amnesiac else stored.condition.value,
+            term=log.term,
+            first_index=Index(log.base.index + 1),
+            last_index=log.last.index,
+            last_term=log.last.term,
+            last_chain=log.last.chain,
+            commit_index=log.commit_index,
+            membership=membership,
+            problems=(*stored.problems, *(() if log.is_as_stored else gaps)),
+            obstacle="",
+            was_voter=any(each.is_voter(replica) for _, each in history),
         )
-    if not stored.base.index:
-        return LostMessages()
-    try:
-        return find_losses(stored, snapshot, names, open_file)
-    except RaftqError as error:
-        return LostMessages(obstacle=f"its state cannot be loaded: {error}")
+        if not membership.voters:
+            return report._replace(obstacle="it does not know the members of its group")
+        if group == METADATA_GROUP:
+            kept = [each for index, each in history if index <= log.last.index]
+            if replica not in kept[-1].members():
+                return report._replace(obstacle="its log ends before this node joined")
+        try:
+            salvaged = SalvagedReplica(group, log)
+        except RaftqError as error:
+            return report._replace(obstacle=f"its state cannot be loaded: {error}")
+        is_damaged = report.condition == "ok" and salvaged.needs_consent
+        return report._replace(
+            condition="damaged" if is_damaged else report.condition,
+            problems=(*report.problems, *self._consequences(salvaged)),
+            losses=salvaged.losses,
+            needs_consent=salvaged.needs_consent,
+            needed_bytes=salvaged.needed_bytes(),
+            published=salvaged.bodies.published if salvaged.bodies else 0,
+        )
 
+    def _consequences(self, salvaged: SalvagedReplica) -> Iterator[str]:
+        yield from salvaged.losses.describe(self._queue_name)
+        if salvaged.bodies is None and salvaged.losses.dropped_entries:
+            yield (
+                "queues and users that the dropped entries created or changed go back to their "
+                "earlier state; check them before clients connect"
+            )
+            if "access-control" in self._disk.names("") and not self._metadata().is_secured:
+                yield "all users are lost: start the node with --admin-password-file, or it is open to anyone"
+        rule = levels.KEPT_FILES
+        if salvaged.bodies and salvaged.bodies.commands() and not rule.at(self._identity.level):
+            yield f"its recovery raises the feature level to {rule.level}, which every node must then support"
 
-def _leads_to(stored: Replica, snapshot: SnapshotMeta, open_file: OpenFile) -> bool:
-    """Whether a log without gaps has the snapshot's last entry, or begins after it."""
-    for live in stored.ranges:
-        if live.first_index <= snapshot.index <= live.last_index:
-            with closing(open_file(live.name)) as file:
-                entries = entries_in(file, live, snapshot.index)
-                return any(each.entry.chain == snapshot.chain for each in entries)
-    return snapshot.index <= stored.base.index
+    def _queue_name(self, queue: QueueId) -> str:
+        found = self._metadata().queue_by_id(queue)
+        return "" if found is None else found.name
 
-
-def _read_entries(
-    stored: Replica, open_file: Callable[[str], OfflineFile]
-) -> tuple[Term, list[Membership], list[str]]:
-    """The last entry's term, the memberships with the latest one last, and a description of each gap."""
-    base = newest_snapshot(stored)
-    term = base.term if base else Term(0)
-    history = [base.membership if base else NO_MEMBERS]
-    gaps: list[str] = []
-    expected = int(stored.first_index)
-    for live in stored.ranges:  # The parts of files that make up the log.
-        with closing(open_file(live.name)) as file:
-            for entry, _, _, verified in entries_in(file, live):
-                if entry.index != expected:
-                    gaps.append(f"entries {expected} to {entry.index - 1} are lost here")
-                if not verified:
-                    gaps.append(f"entry {entry.index} does not verify")
-                if entry.kind == MEMBERSHIP:
-                    history.append(memberships.decode(commands(entry)[0].header))
-                term, expected = entry.term, entry.index + 1
-    if expected <= stored.last_index:
-        gaps.append(f"entries {expected} to {stored.last_index} are lost here")
-    return term, history, gaps
-
-
-def newest_snapshot(stored: Replica) -> SnapshotMeta | None:
-    """The newest snapshot that verifies."""
-    valid = [each.meta for each in stored.snapshots if each.meta is not None]
-    return max(valid, key=lambda meta: meta.index, default=None)
-
-
-def first_membership(disk: Disk, directory: str) -> Membership:
-    """The initial membership stored with this replica; empty if the file is missing or corrupted."""
-    try:
-        kept = small_file.load(disk, f"{directory}/{MEMBERS}")
-    except Corrupted:
-        return NO_MEMBERS
-    return memberships.decode(kept) if kept is not None else NO_MEMBERS
-
-
-def _obstacle(report: ReplicaReport, stored: Replica, gaps: list[str], *, is_finished: bool) -> str:
-    newest = newest_snapshot(stored)
-    if not is_finished:
-        return "its directory was still being created, or was being deleted"
-    if not stored.segments:
-        return "nothing of its log is left"
-    if stored.replayed_from and (newest is None or newest.index < stored.replayed_from):
-        return "the snapshot that its state machine starts from is lost"
-    if gaps:
-        return gaps[0]
-    if not report.membership.voters:
-        return "it does not know the members of its group"
-    if report.group == METADATA_GROUP and report.replica not in report.membership.members():
-        return "its log ends before this node joined"
-    return ""
+    def _replay_metadata(self) -> MetadataMachine:
+        """The metadata as far as this directory has them."""
+        machine = MetadataMachine(self._identity.first_cluster, self._identity.first_members())
+        with suppress(RaftqError, OSError):
+            replayed(self._log(METADATA_GROUP), machine)
+        return machine

@@ -1,120 +1,61 @@
-"""Finds the messages that a stopped replica has lost although they are still needed, for `inspection.py`.
+"""Describes what a forced recovery from one replica is known to lose."""
 
-When a log is truncated past such a message, a dead letter for example, each replica copies it to a *kept
-file*. Only the state machine knows which messages are needed, so it is replayed to the end of the log.
-"""
+from collections.abc import Callable, Iterator
+from itertools import groupby
+from typing import Final, NamedTuple
 
-from collections.abc import Iterator, Sequence
-from contextlib import closing
-from typing import NamedTuple
-
-from raftq import batch
-from raftq.host.history import complement
-from raftq.ids import Offset
-from raftq.log_replay import Replay
-from raftq.machine import PartitionRetention
+from raftq.ids import QueueId
 from raftq.queue.commands.losses import LostRange
-from raftq.queue.machine import QueueMachine
-from raftq.raft.entry import COMMANDS, Entry, commands
-from raftq.raft.ready import SnapshotMeta
-from raftq.storage.kept.files import KeptFiles
-from raftq.storage.kept.format import PlacementKey
-from raftq.storage.offline import OpenFile
-from raftq.storage.reader import Replica, entries_in
-from raftq.storage.snapshots import body_slices, read_header, snapshot_name
+
+_LISTED_RANGES: Final = 10
+"""For each partition. The JSON output has all."""
 
 
 class LostMessages(NamedTuple):
-    """The needed messages from before its log that a replica lacks."""
+    """The messages and entries that a replica is known to have lost."""
 
     ranges: tuple[LostRange, ...] = ()
-    uses_kept_files: bool = False
-    obstacle: str = ""
-    """Why they cannot be determined, or cannot be given up."""
+    """The messages that the recovered state needs, and whose bodies are gone. They are discarded."""
+    dropped: tuple[LostRange, ...] = ()
+    """The messages that were sent in `dropped_entries`, as far as is known. Their offsets are used again."""
+    dropped_entries: range = range(0)
+    """The entries from the first gap after the snapshot on."""
+
+    @property
+    def discarded_messages(self) -> int:
+        return sum(each.stop - each.start for each in self.ranges)
 
     @property
     def messages(self) -> int:
-        return sum(each.stop - each.start for each in self.ranges)
+        """The number of discarded and dropped messages."""
+        return self.discarded_messages + sum(each.stop - each.start for each in self.dropped)
 
-    def describe(self) -> list[str]:
-        """Describe the loss in one line for each partition."""
-        partitions: dict[tuple[int, int], list[LostRange]] = {}
-        for each in self.ranges:
-            partitions.setdefault(each[:2], []).append(each)
-        return [
-            f"kept messages of queue {queue}, partition {number} are lost here: "
-            f"{LostMessages(tuple(rows)).messages} from offset {rows[0].start} to {rows[-1].stop - 1}"
-            for (queue, number), rows in partitions.items()
+    def describe(self, name_of: Callable[[QueueId], str]) -> Iterator[str]:
+        """Describe the loss, in one line for each partition."""
+        for partition, offsets in _by_partition(self.ranges, name_of):
+            yield f"lost messages of {partition}: {offsets}"
+        if self.dropped_entries:
+            yield (
+                f"entries {self.dropped_entries[0]} to {self.dropped_entries[-1]} are dropped, because "
+                "the first of them is lost. Whatever they did is undone, although it may have been "
+                "acknowledged"
+            )
+        for partition, offsets in _by_partition(self.dropped, name_of):
+            yield f"dropped messages of {partition}: {offsets}"
+
+
+def _by_partition(
+    ranges: tuple[LostRange, ...], name_of: Callable[[QueueId], str]
+) -> Iterator[tuple[str, str]]:
+    for (queue, partition), of_partition in groupby(ranges, lambda each: each[:2]):
+        rows = list(of_partition)
+        listed = [
+            str(each.start) if each.stop == each.start + 1 else f"{each.start} to {each.stop - 1}"
+            for each in rows[:_LISTED_RANGES]
         ]
-
-
-def find_losses(
-    stored: Replica, snapshot: SnapshotMeta, names: Sequence[str], open_file: OpenFile
-) -> LostMessages:
-    """Find the losses of a queue group's replica whose log has no gaps. Raises: RaftqError, OSError."""
-    machine, log_starts = _replay(stored, snapshot, open_file)
-    truncated_through, _ = machine.released
-    # A compacted log can begin above that point too, if the truncation's entry was lost with its tail.
-    begins_at_peer_snapshot = not stored.released
-    if begins_at_peer_snapshot and truncated_through < stored.base.index:
-        return LostMessages(obstacle="it has a peer's snapshot, but not yet its messages")
-    if machine.passing is None:  # No truncation has gone past a needed message.
-        return LostMessages()
-    files = KeptFiles(names, open_file)
-    for file in files.files.values():
-        for piece in file.pieces:
-            if damage := files.verify(piece):
-                files.exclude(damage)
-    lost = sorted(
-        each for kept in machine.kept() for each in _lost(machine, kept, files, log_starts)
-    )
-    return LostMessages(tuple(lost), uses_kept_files=True)
-
-
-def _entries(stored: Replica, open_file: OpenFile) -> Iterator[Entry]:
-    for live in stored.ranges:
-        with closing(open_file(live.name)) as file:
-            yield from (each.entry for each in entries_in(file, live))
-
-
-def _replay(
-    stored: Replica, snapshot: SnapshotMeta, open_file: OpenFile
-) -> tuple[QueueMachine, dict[PlacementKey, Offset]]:
-    """The state after the last entry, and each partition's first offset in the log."""
-    machine = QueueMachine()
-    with closing(open_file(snapshot_name(snapshot.index))) as file:
-        machine.restore(body_slices(file, read_header(file, stored.incarnation)[1]))
-    replay = Replay(machine, snapshot.index, snapshot.log_time)
-    starts: dict[PlacementKey, Offset] = {}
-    for entry in _entries(stored, open_file):
-        if entry.index > snapshot.index:
-            replay.apply(entry)
-        for header, _ in commands(entry) if entry.kind == COMMANDS else ():
-            if len(header) == batch.STAMP_BYTES and header[0] == batch.PUBLISH:
-                stamp = batch.read_stamp(header)
-                # The stamp is a publish's header. `arrival` rises each time the partition moves here.
-                key = PlacementKey(stamp.queue, stamp.partition, stamp.arrival)
-                starts.setdefault(key, stamp.base_offset)
-    return machine, starts
-
-
-def _lost(
-    machine: QueueMachine,
-    kept: PartitionRetention,
-    files: KeptFiles,
-    log_starts: dict[PlacementKey, Offset],
-) -> Iterator[LostRange]:
-    key = PlacementKey(kept.queue, kept.partition, kept.arrival)
-    # The messages below `released` are not needed.
-    position, end = int(kept.released), min(kept.end, log_starts.get(key, kept.end))
-    while position < end:
-        gaps, position = files.gaps(key, position, end)
-        for start, stop in gaps:
-            if (
-                first := machine.first_needed(key.queue, key.partition, Offset(start), Offset(stop))
-            ) is not None:
-                settled = machine.settled(key.queue, key.partition, first, Offset(stop))
-                yield from (
-                    LostRange(key.queue, key.partition, *each)
-                    for each in complement(settled, first, stop)
-                )
+        if len(rows) > _LISTED_RANGES:
+            listed.append(f"and more up to {rows[-1].stop - 1}")
+        name = name_of(queue)
+        subject = f"queue {name!r} (id {queue})" if name else f"queue {queue}"
+        count = sum(each.stop - each.start for each in rows)
+        yield f"{subject}, partition {partition}", f"offsets {', '.join(listed)} ({count} in all)"

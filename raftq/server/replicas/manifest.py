@@ -21,6 +21,8 @@ from raftq.host.identity import group_directory
 from raftq.ids import NOBODY, GroupId, ReplicaId
 from raftq.storage import small_file
 
+AMNESIAC: Final = "amnesiac"
+"""The file that marks a replica which has lost durable state. Only its name counts."""
 _PATH: Final = "replicas"
 _ASIDE: Final = ".forgot-"
 
@@ -43,7 +45,7 @@ NOTHING: Final = ManifestEntry(NOBODY, is_finished=False, incarnation=0)
 
 def load(disk: Disk, path: str = _PATH) -> dict[GroupId, ManifestEntry]:
     """Read the manifest, which is empty if there is no file. Raises: Corrupted, OSError."""
-    stored = small_file.load(disk, path)
+    stored = small_file.load(disk, path, corrects=True)
     rows = cbor2.loads(stored) if stored is not None else []
     return {
         group: ManifestEntry(
@@ -63,12 +65,26 @@ def save(disk: Disk, entries: dict[GroupId, ManifestEntry], path: str = _PATH) -
 
 
 def amnesia_path(group: GroupId) -> str:
-    return f"{group_directory(group)}/amnesiac"
+    return f"{group_directory(group)}/{AMNESIAC}"
 
 
 def aside(group: GroupId, incarnation: int) -> str:
     """The name that an obsolete directory with this incarnation is moved to."""
     return f"{group_directory(group)}{_ASIDE}{incarnation:016x}"
+
+
+def incarnation_in(name: str) -> int:
+    """The incarnation in the name of a directory that was moved aside; 0 if it was renamed."""
+    try:
+        return int(name.partition(_ASIDE)[2], 16) % (1 << 64)
+    except ValueError:
+        return 0
+
+
+def groups_here(disk: Disk) -> list[GroupId]:
+    """The groups that have a replica directory on this disk."""
+    names = [name.removeprefix("group-") for name in disk.names("") if name.startswith("group-")]
+    return sorted(GroupId(int(name)) for name in names if name.isdecimal())
 
 
 def move_aside(disk: Disk, group: GroupId, incarnation: int) -> None:

@@ -9,15 +9,15 @@ one group or all groups of a data directory, whose replicas must be stopped. It 
     finish    carry it out. The command does so at once, and so does each start of the node, before
               anything else, while `recover` exists
 
-`finish` takes these idempotent steps in order:
+A recovery keeps the newest verified snapshot, the unbroken log after it, and every intact body
+(`storage/salvage.py`, `bodies.py`). `finish` takes these idempotent steps in order:
 
-1. If the replica lost durable state, copy its verified entries to a new directory with the new
-   incarnation, move the old directory aside and rename the copy to it.
+1. Unless the log is sound as it is, write what is kept to a new directory with the new incarnation. Once step 2
+   is done there, move the old directory aside and rename the copy to it.
 2. Append a MEMBERSHIP entry with the new id as the only voter, in a far higher term. Its second
    command records the decision, its time and the former members for `raftq log inspect` and audits.
-   If the operator has accepted the loss of kept messages, those still needed from before the log's
-   beginning, append DISCARD_LOST. In a group that has kept messages, both entries are marked as committed,
-   because a replica that needs a missing message cannot lead.
+   Then append the commands that truncate the log past a gap, and that discard lost messages. In a group with
+   kept files these entries are marked as committed, because a replica that needs a missing message cannot lead.
 3. List the new id in the manifest (`manifest.py`).
 4. For a whole cluster, store the new cluster id and the new replica of group 0, the metadata group, in the
    file `node`. A survivor that rejoins becomes a replacement instead (`rejoin.py`).
@@ -29,8 +29,9 @@ group's other replicas then count as lost and are replaced as usual.
 
 Why this is as safe as it can be:
 
-1. It is atomic. Nothing changes before `recover` exists, and from then on no replica runs until all
-   steps are done. So a log with the forced entry never votes in the old membership, and never leads
+1. It is atomic. Nothing changes before `recover` exists, which is saved only if all steps fit on the disk.
+   From then on no replica runs until they are done.
+   So a log with the forced entry never votes in the old membership, and never leads
    while it could still respond under its old id.
 2. Old members cannot talk to the new one. Each message names its target replica, and the new id is
    in no old membership. For a whole cluster the cluster id is new too, so both sides refuse the
@@ -51,17 +52,18 @@ directories must not be started as they are.
 
 from collections.abc import Collection, Iterable
 from contextlib import closing
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 import cbor2
 
-from raftq.env import Environment
+from raftq import levels
+from raftq.env import Disk, Environment
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.host import identity as identities
 from raftq.host.identity import Identity, group_directory
 from raftq.ids import (
     METADATA_GROUP,
-    NOBODY,
     RECOVERY_TERMS,
     ClusterId,
     GroupId,
@@ -70,26 +72,23 @@ from raftq.ids import (
     ReplicaId,
     Term,
 )
-from raftq.limits import FORMAT_VERSION
-from raftq.queue.commands.losses import DiscardLost, LostRange, encode_discard_lost
-from raftq.raft import Membership
+from raftq.limits import FORMAT_VERSION, MIB
+from raftq.raft import Membership, SnapshotMeta
 from raftq.raft import membership as memberships
-from raftq.raft.entry import COMMANDS, MEMBERSHIP, Command
-from raftq.raft.log import RaftLog
-from raftq.server.replicas import manifest, rejoin
-from raftq.server.replicas.appending import append_entry
-from raftq.server.replicas.copying import copy_log, open_log
-from raftq.server.replicas.inspection import ReplicaReport, inspect_all, inspect_replica
+from raftq.raft.entry import COMMANDS, MEMBERSHIP, Command, Entry
+from raftq.server.replicas import copying, manifest, rejoin
+from raftq.server.replicas.appending import append_entry, in_entries
+from raftq.server.replicas.inspection import Inspection, ReplicaReport, SalvagedReplica, inspect_all
+from raftq.server.replicas.losses import LostMessages
 from raftq.server.replicas.manifest import ManifestEntry, amnesia_path
 from raftq.storage import small_file
 from raftq.storage.group_log import GroupLog
 from raftq.storage.recovered import encode_recovered
+from raftq.storage.salvage import SalvagedLog
 
 PATH: Final = "recover"
 TERM_STEP: Final = RECOVERY_TERMS
 ID_STEP: Final = 1 << 20
-_COMMAND_RANGES: Final = 1_000
-_ENTRY_RANGES: Final = 20_000
 
 
 class ReplicaRecovery(NamedTuple):
@@ -117,7 +116,7 @@ class RecoveryDecision(NamedTuple):
     successor: NodeIncarnation = identities.UNKNOWN
     """The new incarnation of a directory that rejoins."""
     incomplete: tuple[GroupId, ...] = ()
-    """The groups that give up their lost kept messages."""
+    """The groups whose losses the operator has accepted."""
 
 
 def examine(environment: Environment) -> tuple[Identity | None, list[ReplicaReport]]:
@@ -137,7 +136,16 @@ def examine_aside(environment: Environment, group: GroupId, name: str) -> Replic
             f"{name!r} is not a directory of group {group} that was moved aside here; there is "
             f"{', '.join(names) or 'none'}"
         )
-    return inspect_replica(environment.disk, group, NOBODY, directory=name)
+    identity = _identity(environment)
+    entries = manifest.load(environment.disk)
+    return Inspection(environment.disk, identity, entries).moved_aside(group, name)
+
+
+def _identity(environment: Environment) -> Identity:
+    identity = identities.stored(environment.disk, boot=environment.boot)
+    if identity is None:
+        raise Corrupted("the data directory has lost its identity; restore the file 'node'")
+    return identity
 
 
 def whole_node(reports: Iterable[ReplicaReport]) -> list[GroupId]:
@@ -176,11 +184,34 @@ def check(
                 f"group {group} cannot be recovered from this replica: "
                 f"{by_group[group].obstacle}; use another survivor{skip}"
             )
-        if (lost := by_group[group].losses.messages) and not accepts_loss:
-            raise InvalidArgument(
-                f"this replica of group {group} has lost {lost} of its kept messages; use another "
-                "survivor, or add --accept-loss if none has them"
-            )
+        if by_group[group].needs_consent and not accepts_loss:
+            raise InvalidArgument(_consent_text(group, by_group[group].losses))
+
+
+def _consent_text(group: GroupId, losses: LostMessages) -> str:
+    amounts = {"messages": losses.messages, "log entries": len(losses.dropped_entries)}
+    lost = " and ".join(f"{count} of its {kind}" for kind, count in amounts.items() if count)
+    return (
+        f"this replica of group {group} has lost {lost or 'its log'}, as `raftq cluster recover --data "
+        "DIR` lists; use another survivor, or add --accept-loss if none has more"
+    )
+
+
+def needed_bytes(reports: Iterable[ReplicaReport], groups: Collection[GroupId]) -> int:
+    """The free disk space that the recovery of these groups takes."""
+    return sum(each.needed_bytes for each in reports if each.group in groups)
+
+
+def check_space(disk: Disk, needed: int) -> None:
+    """Check that a recovery fits. One that ran out of space would keep the node from starting.
+
+    Raises: InvalidArgument.
+    """
+    if (free := disk.free_bytes()) < needed:
+        raise InvalidArgument(
+            f"nothing was done: the recovery needs {-(-needed // MIB)} MiB of free disk space, and "
+            f"{free // MIB} MiB are free. Free some, or move the data directory to a larger disk"
+        )
 
 
 def decide(
@@ -197,10 +228,11 @@ def decide(
 
     `source` is the directory to copy a single group from. New replica ids are higher than `above`.
 
-    Raises: OSError; then nothing was decided.
+    Raises: InvalidArgument if the recovery does not fit on the disk, or OSError; then nothing was decided.
     """
     entropy = environment.entropy
     chosen = [each for each in reports if each.group in groups]
+    check_space(environment.disk, needed_bytes(chosen, groups))
     entries = manifest.load(environment.disk)
     known = [above, max(identity.metadata_replicas())]
     known += [row.replica for row in entries.values()]
@@ -226,7 +258,7 @@ def decide(
     cluster = ClusterId(entropy.bits(128) if whole else 0)
     assert not (whole and rejoins), "the cluster continues from group 0"
     successor = NodeIncarnation(entropy.bits(64) if rejoins else 0)
-    incomplete = tuple(each.group for each in chosen if each.losses.ranges)
+    incomplete = tuple(each.group for each in chosen if each.needs_consent)
     decision = RecoveryDecision(cluster, environment.clock.wall(), rows, successor, incomplete)
     small_file.save(environment.disk, PATH, _encode(decision))
     return decision
@@ -247,7 +279,7 @@ def _encode(decision: RecoveryDecision) -> bytes:
 
 def decided(environment: Environment) -> RecoveryDecision | None:
     """The unfinished decision, if any. Raises: Corrupted, OSError."""
-    stored = small_file.load(environment.disk, PATH)
+    stored = small_file.load(environment.disk, PATH, corrects=True)
     if stored is None:
         return None
     fields = cbor2.loads(stored)
@@ -265,18 +297,20 @@ def decided(environment: Environment) -> RecoveryDecision | None:
     )
 
 
-def finish(environment: Environment) -> RecoveryDecision | None:
+def finish(environment: Environment, *, accepts_loss: bool = False) -> RecoveryDecision | None:
     """Carry out the stored decision, if any. Durable on return. Needs a running event loop.
+
+    `accepts_loss` is for damage that has appeared since the decision.
 
     Raises: Corrupted, OSError; the next start retries.
     """
     decision = decided(environment)
     if decision is None:
         return None
+    if accepts_loss:
+        decision = decision._replace(incomplete=tuple(row.group for row in decision.rows))
     disk = environment.disk
-    identity = identities.stored(disk, boot=environment.boot)
-    if identity is None:
-        raise Corrupted("the data directory lost its identity (file 'node') while it was recovered")
+    identity = _identity(environment)
     entries = manifest.load(disk)
     for row in decision.rows:
         before = entries.get(row.group)
@@ -284,8 +318,7 @@ def finish(environment: Environment) -> RecoveryDecision | None:
             before = ManifestEntry(identity.metadata_replica(), is_finished=True, incarnation=0)
         if before.replica == row.replica:
             continue
-        incarnation = _prepare_directory(environment, identity, row, before)
-        _force(environment, identity, decision, row, before, incarnation)
+        incarnation = _ReplicaRebuild(environment, decision, row, before).run()
         entries[row.group] = ManifestEntry(
             row.replica,
             is_finished=True,
@@ -293,6 +326,7 @@ def finish(environment: Environment) -> RecoveryDecision | None:
             former=row.former,
         )
         manifest.save(disk, entries)
+    identity = _identity(environment)  # Its feature level may have risen.
     if decision.cluster not in {0, identity.cluster}:
         own = entries[METADATA_GROUP].replica
         identities.save(disk, identity.recovered(cluster=decision.cluster, replica=own))
@@ -304,99 +338,148 @@ def finish(environment: Environment) -> RecoveryDecision | None:
     return decision
 
 
-def _prepare_directory(
-    environment: Environment, identity: Identity, row: ReplicaRecovery, before: ManifestEntry
-) -> int:
-    """Give the group a directory that may vote, copying it if necessary; returns its incarnation."""
-    disk, directory = environment.disk, group_directory(row.group)
-    old = before.incarnation or identity.incarnation
-    copy, aside = f"{directory}.copy", manifest.aside(row.group, old)
-    top = disk.names("")
-    if row.source:
-        copy_log(environment, row.source, copy, incarnation=row.incarnation)
-        if directory in top:
-            manifest.move_aside(
-                disk, row.group, old if aside not in top else environment.entropy.bits(64)
-            )
-        top = disk.names("")
-    elif aside not in top:
-        with closing(open_log(environment, directory, old)) as log:
-            is_amnesiac = log.is_amnesiac  # It has lost durable state.
-        if not is_amnesiac:
-            return old
-        copy_log(environment, directory, copy, incarnation=row.incarnation)
-        manifest.move_aside(disk, row.group, old)
-        top = disk.names("")
-    if copy in top:
-        disk.sync_directory(copy)
-        disk.rename(copy, directory)
-        disk.sync_directory("")
-    return row.incarnation
+class _ReplicaRebuild:
+    """Steps 1 and 2 for one replica. `before` is its row in the manifest."""
 
+    def __init__(
+        self,
+        environment: Environment,
+        decision: RecoveryDecision,
+        row: ReplicaRecovery,
+        before: ManifestEntry,
+    ) -> None:
+        self._environment = environment
+        self._disk = environment.disk
+        self._identity = _identity(environment)
+        self._decision = decision
+        self._row = row
+        self._before = before
+        self._directory = group_directory(row.group)
+        self._copy = f"{self._directory}.copy"
 
-def _force(
-    environment: Environment,
-    identity: Identity,
-    decision: RecoveryDecision,
-    row: ReplicaRecovery,
-    before: ManifestEntry,
-    incarnation: int,
-) -> None:
-    """Append the entry that makes the replica the only voter, unless the log has it already."""
-    disk, directory = environment.disk, group_directory(row.group)
-    losses = inspect_replica(disk, row.group, row.replica).losses
-    with closing(open_log(environment, directory, incarnation)) as log:
-        known = RaftLog(log)
-        if row.replica not in known.membership.voters:
-            is_damaged = log.holes or log.contradictions or log.needs_snapshot or known.damaged
-            if log.is_amnesiac or is_damaged:
-                raise Corrupted(
-                    f"group {row.group} cannot be recovered from this replica: {'; '.join(log.damage)}"
+    def run(self) -> int:
+        """Leave the group a directory in which the replica is the only voter, and return its incarnation."""
+        disk, row = self._disk, self._row
+        old = self._before.incarnation or self._identity.incarnation
+        aside = manifest.aside(row.group, old)
+        # The old directory is moved aside only once the copy is complete.
+        if row.source or aside not in disk.names(""):
+            salvaged = self._salvage(old)
+            if not salvaged.needs_copy:
+                self._continue_in_place(salvaged, old)
+                return old
+            self._write_copy(salvaged)
+            if self._directory in disk.names(""):
+                is_taken = aside in disk.names("")
+                manifest.move_aside(
+                    disk, row.group, self._environment.entropy.bits(64) if is_taken else old
                 )
-            retired = ReplicaId(max(*known.membership.members(), known.membership.retired))
-            alone = Command(memberships.encode(Membership((row.replica,), retired=retired)))
-            append_entry(
-                log,
-                (alone, _record(identity, decision, row, before, log)),
-                kind=MEMBERSHIP,
-                term=Term(log.state.term + TERM_STEP),
-                log_time=known.last_log_time,
-                commits=losses.uses_kept_files,
+        if self._copy in disk.names(""):
+            disk.rename(self._copy, self._directory)
+            disk.sync_directory("")
+        return row.incarnation
+
+    def _salvage(self, incarnation: int) -> SalvagedReplica:
+        row = self._row
+        if row.source:
+            incarnation = manifest.incarnation_in(row.source)
+        log = SalvagedLog(self._disk, row.source or self._directory, incarnation=incarnation)
+        salvaged = SalvagedReplica(row.group, log)
+        if salvaged.needs_consent and row.group not in self._decision.incomplete:
+            raise Corrupted(
+                f"group {row.group} has lost data since its recovery began. If the disk is sound, "
+                "try again; otherwise run: raftq cluster recover --data DIR --accept-loss"
             )
-    lost = losses.ranges if row.group in decision.incomplete else ()
-    for at in range(0, len(lost), _ENTRY_RANGES):
-        with closing(open_log(environment, directory, incarnation)) as log:
-            _discard(log, lost[at : at + _ENTRY_RANGES])
-    if "amnesiac" in disk.names(directory):
-        disk.remove(amnesia_path(row.group))
-        disk.sync_directory(directory)
+        return salvaged
 
+    def _continue_in_place(self, salvaged: SalvagedReplica, incarnation: int) -> None:
+        disk = self._disk
+        if salvaged.bodies is not None and salvaged.bodies.moved_bytes:
+            copying.store_kept_files(disk, salvaged.log, salvaged.bodies, self._directory)
+        self._append(salvaged, self._directory, incarnation)
+        if manifest.AMNESIAC in disk.names(self._directory):
+            disk.remove(amnesia_path(self._row.group))
+            disk.sync_directory(self._directory)
 
-def _discard(log: GroupLog, lost: tuple[LostRange, ...]) -> None:
-    """Append an entry that gives up lost messages. Its far higher term marks it as a recovery's."""
-    parts = [lost[at : at + _COMMAND_RANGES] for at in range(0, len(lost), _COMMAND_RANGES)]
-    commands = [Command(encode_discard_lost(DiscardLost(each))) for each in parts]
-    term = Term(log.state.term + TERM_STEP)
-    append_entry(log, commands, kind=COMMANDS, term=term, log_time=Micros(0), commits=True)
+    def _write_copy(self, salvaged: SalvagedReplica) -> None:
+        disk, log, bodies = self._disk, salvaged.log, salvaged.bodies
+        incarnation = self._row.incarnation
+        copying.copy_log(self._environment, log, self._copy, incarnation=incarnation)
+        if bodies is not None and bodies.uses_kept_files:
+            copying.store_kept_files(disk, log, bodies, self._copy)
+        appended = self._append(salvaged, self._copy, incarnation)
+        if bodies is not None and bodies.truncates:
+            # The log before the snapshot is gone, so without a second one, damage to it would cost the state.
+            for entry in appended:
+                bodies.replay.apply(entry)
+            last = appended[-1]
+            meta = SnapshotMeta(last.index, last.term, last.chain, last.log_time, self._alone(log))
+            slices = bodies.replay.machine.snapshot()
+            copying.write_snapshot(disk, self._copy, meta, slices, incarnation=incarnation)
+        disk.sync_directory(self._copy)
 
+    def _append(self, salvaged: SalvagedReplica, directory: str, incarnation: int) -> list[Entry]:
+        """Append those of the recovery's entries that the log lacks, and return them."""
+        log, bodies = salvaged.log, salvaged.bodies
+        headers = [] if bodies is None else bodies.commands()
+        if headers and not levels.KEPT_FILES.at(self._identity.level):
+            identities.save(self._disk, replace(self._identity, level=levels.KEPT_FILES.level))
+        pending = [(COMMANDS, commands) for commands in in_entries(headers)]
+        alone = self._alone(log)
+        kept = [each for index, each in log.memberships() if index <= log.last.index]
+        if kept[-1].voters != alone.voters:
+            pending.insert(0, (MEMBERSHIP, [Command(memberships.encode(alone)), self._record(log)]))
+        appended = []
+        for kind, commands in pending:
+            with closing(self._open(directory, incarnation)) as opened:
+                entry = append_entry(
+                    opened,
+                    commands,
+                    kind=kind,
+                    # The far higher term marks each entry as a recovery's.
+                    term=Term(opened.state.term + TERM_STEP),
+                    log_time=Micros(0),
+                    commits=bool(headers) or (bodies is not None and bodies.uses_kept_files),
+                )
+            appended.append(entry)
+        return appended
 
-def _record(
-    identity: Identity,
-    decision: RecoveryDecision,
-    row: ReplicaRecovery,
-    before: ManifestEntry,
-    log: GroupLog,
-) -> Command:
-    """The command that records the recovery in the log."""
-    return encode_recovered(
-        {
-            "node": identity.name,
-            "replica": row.replica,
-            "was": before.replica,
-            "former": list(row.former),
-            "term": log.state.term,
-            "last_index": log.last_index,
-            "commit_index": log.state.commit_index,
-            "decided_at": decision.decided_at,
+    def _open(self, directory: str, incarnation: int) -> GroupLog:
+        environment = self._environment
+        log = GroupLog.open(
+            self._disk, environment.clock, directory, incarnation=incarnation, boot=environment.boot
+        )
+        if log.is_amnesiac or log.holes or log.contradictions or log.needs_snapshot:
+            log.close()
+            raise Corrupted(
+                f"{directory} was damaged during its recovery ({'; '.join(log.damage)}); "
+                "run `raftq cluster recover --data DIR` again"
+            )
+        return log
+
+    def _alone(self, log: SalvagedLog) -> Membership:
+        """The membership with the new replica as the only voter. It retires every id that the log knows."""
+        replica = self._row.replica
+        known = [
+            other
+            for _, membership in log.memberships()
+            for other in (*membership.members(), membership.retired)
+            if other != replica
+        ]
+        return Membership((replica,), retired=max(known))
+
+    def _record(self, log: SalvagedLog) -> Command:
+        """The command that records the recovery in the log."""
+        fields = {
+            "node": self._identity.name,
+            "replica": self._row.replica,
+            "was": self._before.replica,
+            "former": list(self._row.former),
+            "term": log.term,
+            "last_index": log.last.index,
+            "commit_index": log.commit_index,
+            "decided_at": self._decision.decided_at,
         }
-    )
+        if log.known_index > log.last.index:
+            fields["dropped_through"] = log.known_index
+        return encode_recovered(fields)

@@ -19,7 +19,6 @@ from raftq.host.copies.guard import REFUSED
 from raftq.host.identity import Identity, group_directory
 from raftq.ids import METADATA_GROUP, ClusterId, GroupId, NodeIncarnation
 from raftq.server.replicas import manifest
-from raftq.server.replicas.inspection import groups_here
 from raftq.storage import small_file
 
 PATH: Final = "node.former"
@@ -33,7 +32,7 @@ def become_replacement(
 
     Durable on return, and safe to repeat after a crash. Raises: OSError.
     """
-    stored = small_file.load(disk, identities.PATH)
+    stored = small_file.load(disk, identities.PATH, corrects=True)
     assert stored is not None, "the identity was read from it"
     small_file.save(disk, PATH, stored)
     # A retry after a crash may find the manifest reduced already.
@@ -43,7 +42,7 @@ def become_replacement(
         group: row._replace(incarnation=row.incarnation or identity.incarnation)
         for group, row in manifest.load(disk).items()
     }
-    for group in groups_here(disk):
+    for group in manifest.groups_here(disk):
         if group not in kept:
             own = rows.get(group, manifest.NOTHING).incarnation
             manifest.move_aside(disk, group, own or identity.incarnation)
@@ -66,7 +65,7 @@ def undo(disk: Disk) -> None:
 
     Durable on return, and safe to repeat after a crash. Raises: Corrupted, OSError.
     """
-    stored = small_file.load(disk, PATH)
+    stored = small_file.load(disk, PATH, corrects=True)
     assert stored is not None, "checked by can_undo"
     incarnation, rows = identities.decode(stored).incarnation, manifest.load(disk, _MANIFEST)
     names = disk.names("")
@@ -94,5 +93,5 @@ def origin(disk: Disk) -> ClusterId | None:
 
     Raises: Corrupted, OSError.
     """
-    stored = small_file.load(disk, PATH)
+    stored = small_file.load(disk, PATH, corrects=True)
     return None if stored is None else identities.decode(stored).first_cluster

@@ -40,7 +40,7 @@ from raftq.ids import (
     ReplicaId,
     Term,
 )
-from raftq.limits import MAX_COMMANDS, MIB, SECOND
+from raftq.limits import SECOND
 from raftq.machine import Machine
 from raftq.metadata import MetadataMachine, ReplicaWork
 from raftq.metadata.replies import Changed
@@ -48,12 +48,12 @@ from raftq.observability.logs import logger
 from raftq.queue.effects import Effect
 from raftq.queue.machine import QueueMachine
 from raftq.raft import Membership
-from raftq.raft.entry import COMMANDS, Command
+from raftq.raft.entry import COMMANDS
 from raftq.server.context import NodeContext
 from raftq.server.replicas import manifest, recover, rejoin
-from raftq.server.replicas.appending import append_entry
-from raftq.server.replicas.inspection import inspect_replica
-from raftq.server.replicas.manifest import NOTHING, ManifestEntry, amnesia_path
+from raftq.server.replicas.appending import append_entry, in_entries
+from raftq.server.replicas.inspection import Inspection
+from raftq.server.replicas.manifest import AMNESIAC, NOTHING, ManifestEntry, amnesia_path
 from raftq.server.replicas.progress import recovery_progress
 from raftq.storage import small_file
 from raftq.storage.group_log import GroupLog, Sizes
@@ -156,7 +156,7 @@ class ReplicaStore:
             log=log,
             machine=machine,
             observer=self._observer,
-            may_vote=small_file.load(self._context.environment.disk, amnesia_path(group)) is None,
+            may_vote=AMNESIAC not in self._context.environment.disk.names(group_directory(group)),
         )
         self._context.log_leases.opened(opened)
 
@@ -302,7 +302,7 @@ class ReplicaStore:
 
     def _begin_log(self, work: ReplicaWork, headers: Sequence[bytes]) -> None:
         term, now = Term(work.generation * GENERATION_TERMS), self._context.environment.clock.wall()
-        for commands in _entries(headers):
+        for commands in in_entries(headers):
             with closing(self._open(work.group)) as log:
                 append_entry(log, commands, kind=COMMANDS, term=term, log_time=now)
 
@@ -455,7 +455,7 @@ class ReplicaStore:
         """
         environment, identity = self._context.environment, self._context.host.identity
         self.finish_recovery()
-        reports = [inspect_replica(environment.disk, group, self._manifest[group].replica)]
+        reports = [Inspection(environment.disk, identity, self._manifest).own_replica(group)]
         recover.check(identity, reports, [group])
         self._is_recovering = True
         recover.decide(environment, identity, reports, [group], above=above)
@@ -500,20 +500,6 @@ class ReplicaStore:
         if self._origin is not None:
             rejoin.end(self._context.environment.disk)
             self._origin = None
-
-
-def _entries(headers: Sequence[bytes]) -> Iterator[list[Command]]:
-    """The commands, in portions that fit into one entry each."""
-    chunk: list[Command] = []
-    size = 0
-    for header in headers:
-        chunk.append(Command(header))
-        size += len(header)
-        if size >= MIB or len(chunk) == MAX_COMMANDS:
-            yield chunk
-            chunk, size = [], 0
-    if chunk:
-        yield chunk
 
 
 def _position_before_recovery(log: GroupLog) -> tuple[int, int]:

@@ -4,7 +4,7 @@
 reports, and so learns which groups it must recover itself.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from raftq.errors import InvalidArgument
@@ -20,8 +20,10 @@ class SurvivorReport(NamedTuple):
     """The id that its cluster was created with."""
     positions: dict[GroupId, tuple[int, int]]
     """Last term and last index of each replica that can be recovered."""
-    incomplete: frozenset[GroupId] = frozenset()
-    """The groups whose replicas have lost messages that are still needed."""
+    lost: Mapping[GroupId, int] = {}
+    """The number of messages that each replica needs and lacks."""
+    published: Mapping[GroupId, int] = {}
+    """The number of offsets that each replica has assigned. An older release does not report it."""
 
 
 class RecoveryAssignment(NamedTuple):
@@ -34,9 +36,14 @@ class RecoveryAssignment(NamedTuple):
 
 
 def survivor(node: str, origin: int, reports: Sequence[ReplicaReport]) -> SurvivorReport:
-    usable = {h.group: (h.last_term, h.last_index) for h in reports if not h.obstacle}
-    incomplete = frozenset(each.group for each in reports if each.losses.ranges)
-    return SurvivorReport(node, f"{origin:032x}", dict(usable), incomplete)
+    usable = [each for each in reports if not each.obstacle]
+    return SurvivorReport(
+        node,
+        f"{origin:032x}",
+        positions={each.group: (each.last_term, each.last_index) for each in usable},
+        lost={each.group: each.losses.discarded_messages for each in usable},
+        published={each.group: each.published for each in usable if each.published},
+    )
 
 
 def share_of(own: SurvivorReport, survivors: Sequence[SurvivorReport]) -> RecoveryAssignment:
@@ -62,7 +69,8 @@ def share_of(own: SurvivorReport, survivors: Sequence[SurvivorReport]) -> Recove
             f"node {own.node!r} is not among the survivors ({', '.join(names) or 'none'}); add the "
             "output of `raftq cluster recover --data DIR --json`, and use one file on every node"
         )
-    if own not in survivors:
+    reported = survivors[names.index(own.node)]
+    if (own.positions, own.lost) != (reported.positions, reported.lost):
         raise InvalidArgument(
             f"the data directory of node {own.node!r} has changed since its report. If it was "
             "recovered, start it; otherwise stop all survivors and collect their reports again"
@@ -79,10 +87,25 @@ def share_of(own: SurvivorReport, survivors: Sequence[SurvivorReport]) -> Recove
 
 
 def _best(survivors: Sequence[SurvivorReport], group: GroupId, *, preferred: str) -> str:
-    """The node with the newest log by Raft's rule, if possible a complete one; empty if none has the group."""
-    ranks = {
-        each.node: (group not in each.incomplete, each.positions[group], each.node == preferred)
-        for each in survivors
-        if group in each.positions
-    }
-    return max(sorted(ranks), key=ranks.__getitem__, default="")
+    """The node whose replica loses the least; empty if none has the group.
+
+    Without damage, that is the newest log by Raft's rule. A replica loses the messages whose bodies it lacks,
+    and what the newest log has beyond its own.
+    """
+    holders = sorted(
+        (each for each in survivors if group in each.positions), key=lambda each: each.node
+    )
+    if not holders:
+        return ""
+    newest = max(holders, key=lambda each: each.positions[group])
+
+    def rank(survivor: SurvivorReport) -> tuple[int, tuple[int, int], bool]:
+        position = survivor.positions[group]
+        _, last_index = position
+        _, newest_index = newest.positions[group]
+        behind = max(newest_index - last_index, 0)
+        if group in survivor.published:
+            behind = max(behind, newest.published.get(group, 0) - survivor.published[group])
+        return -(survivor.lost.get(group, 0) + behind), position, survivor.node == preferred
+
+    return max(holders, key=rank).node

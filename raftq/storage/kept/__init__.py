@@ -23,6 +23,7 @@ usage      measures how much of a file is live
 merging    rewrites files that are small, half dead or damaged
 erasing    rewrites every file that has a dead message
 sparse     rewrites every file that has a batch to split
+salvage    reads damaged files and writes new ones, for a forced recovery
 entries    presents a kept batch as a log entry
 
 Long operations are generators. Each step yields its cost in bytes, by which the caller throttles it:

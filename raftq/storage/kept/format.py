@@ -269,6 +269,17 @@ def read_rows(file: ReadableFile, number: int) -> KeptFile:
     return KeptFile(number=number, checksum=checksum, size=size, pieces=pieces)
 
 
+def rows_bytes(file: ReadableFile) -> int:
+    """The size of a file's rows and trailer, as far as its unverified end tells. Raises: OSError."""
+    size = file.size()
+    end_bytes = _TRAILER.size + _U64.size
+    magic, _, count = _TRAILER.unpack(
+        file.read(max(size - end_bytes, 0), _TRAILER.size).ljust(_TRAILER.size)
+    )
+    stated = end_bytes + int(count) * _ROW.size
+    return stated if magic == _MAGIC and stated <= size else min(end_bytes, size)
+
+
 def encode_manifest(manifest: KeptManifest) -> bytes:
     listed = [
         _LISTED_FILE.pack(number, checksum)

@@ -1,0 +1,210 @@
+"""Works out what a forced recovery can keep of a replica's log. It changes nothing.
+
+                  base          snapshot         last
+    1 2 3 . . 6 7 . | 9 10 11 12 | 13 14 15 16 17 | . . 20 21
+    bodies only     | the unbroken log            | dropped
+
+The files may also hold entries that a later leader replaced, whose bodies must never be delivered under the
+offsets of the real ones. So an entry is used only if it is *confirmed* by one of these rules:
+
+1. A snapshot or a commit mark has its chain hash.
+2. A confirmed entry follows from its chain hash.
+3. A confirmed entry at a higher index has the same term. A term has one leader, which never replaces its own
+   entries. This rule reaches across a gap.
+4. It is after the snapshot, and is the log's last entry, or of the replica's last term. Nothing has replaced
+   such an entry, although it may not be committed.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing, suppress
+from typing import Final
+
+from raftq.env import Disk
+from raftq.errors import Corrupted
+from raftq.ids import Index, Micros, Term
+from raftq.raft import membership as memberships
+from raftq.raft.entry import GENESIS, Entry, commands
+from raftq.raft.membership import Membership
+from raftq.raft.ready import SnapshotMeta
+from raftq.storage import small_file
+from raftq.storage.entry_search import EntryCopy, EntrySearch
+from raftq.storage.offline import OfflineFile
+from raftq.storage.reader import read_replica
+from raftq.storage.recovery import MEMBERS
+from raftq.storage.snapshots import body_slices, index_of, read_header, snapshot_name
+from raftq.storage.walk import Condition
+
+_NO_END: Final = Index(1 << 63)
+
+
+class SalvagedLog:
+    """The newest verified snapshot of a directory, and its confirmed entries.
+
+    `incarnation` is used if no segment header has it. Raises: OSError.
+    """
+
+    def __init__(self, disk: Disk, directory: str, *, incarnation: int = 0) -> None:
+        self._disk = disk
+        self.directory = directory
+        self.names = disk.names(directory)
+        self.stored = stored = read_replica(self.names, self.open_file)
+        """The log as a node would find it."""
+        self._incarnation = stored.incarnation or incarnation
+        self.first_membership = self._first_membership()
+        start = SnapshotMeta(Index(0), Term(0), GENESIS, Micros(0), self.first_membership)
+        snapshots = [start, *self._verified_snapshots()]
+        self.snapshot = snapshots[-1]
+        """Its index is 0 if the state machine starts empty."""
+        self._search = search = EntrySearch(
+            self.names,
+            self.open_file,
+            incarnation=self._incarnation,
+            chains={meta.index: meta.chain for meta in (stored.base, *snapshots)},
+            replayed_after=self.snapshot.index,
+        )
+        is_torn_inside = stored.tail_cut and search.has_units_after_damage
+        self._is_sound = stored.condition is Condition.OK and not is_torn_inside
+        self.confirmed = self._confirm(snapshots)
+        """By index. A damaged entry is listed too, because some of its batches may be intact."""
+        self.last = self._last_replayable()
+        self.base = self._unbroken_from()
+        """The entry before the unbroken log."""
+        self.term = max(stored.term, search.term, self.last.term)
+        self.commit_index = min(max(search.committed), self.last.index)
+        self.known_index = max(stored.last_index, *search.committed, *self.confirmed)
+        """The last entry that the replica is known to have had."""
+
+    def open_file(self, name: str) -> OfflineFile:
+        return self._disk.open(f"{self.directory}/{name}")
+
+    @property
+    def is_as_stored(self) -> bool:
+        """Whether a node would find exactly this log, and no damage in it."""
+        stored = self.stored
+        has_same_ends = (self.base.index, self.last.chain) == (stored.base.index, stored.last_chain)
+        return self._is_sound and has_same_ends
+
+    def entries(self, after: int, through: int = _NO_END) -> Iterator[tuple[EntryCopy, Entry]]:
+        """Read the confirmed entries in (after, through]. Raises: Corrupted, OSError."""
+        with closing(self._search):
+            for index, copy in self.confirmed.items():
+                if after < index <= through:
+                    yield copy, self._search.read(copy)
+
+    def chain(self, index: Index) -> bytes:
+        """The chain hash of `base`, or of an entry of the unbroken log."""
+        return self.base.chain if index == self.base.index else self.confirmed[index].chain
+
+    def snapshot_slices(self) -> Iterator[bytes]:
+        """Raises: Corrupted, OSError."""
+        with closing(self.open_file(snapshot_name(self.snapshot.index))) as file:
+            _, position = read_header(file, self._incarnation)
+            yield from body_slices(file, position)
+
+    def memberships(self) -> list[tuple[Index, Membership]]:
+        """The snapshot's membership and those of all confirmed entries, by ascending index."""
+        found = {self.snapshot.index: self.snapshot.membership}
+        with closing(self._search):
+            for index, copy in self.confirmed.items():
+                if copy.is_membership and copy.is_intact:
+                    found[index] = memberships.decode(commands(self._search.read(copy))[0].header)
+        return sorted(found.items())
+
+    def gaps(self) -> Iterator[tuple[int, int]]:
+        """The first and last index of each run of lost entries that compaction does not explain."""
+        expected = min(self.stored.released, self.snapshot.index) + 1
+        intact = (index for index, copy in self.confirmed.items() if copy.is_intact)
+        for index in (*intact, self.known_index + 1):
+            if index > expected:
+                yield expected, index - 1
+            expected = max(expected, index + 1)
+
+    def _first_membership(self) -> Membership:
+        with suppress(Corrupted, OSError):
+            saved = small_file.load(self._disk, f"{self.directory}/{MEMBERS}", corrects=True)
+            if saved is not None:
+                return memberships.decode(saved)
+        return self.stored.base.membership
+
+    def _verified_snapshots(self) -> Iterator[SnapshotMeta]:
+        if self.stored.incarnation:
+            yield from (each.meta for each in self.stored.snapshots if each.meta is not None)
+            return
+        # Without a segment header, the reader did not know the seed of the snapshots' checksums.
+        for name in filter(index_of, self.names):
+            with suppress(Corrupted, OSError), closing(self.open_file(name)) as file:
+                meta, position = read_header(file, self._incarnation)
+                for _ in body_slices(file, position):
+                    pass
+                yield meta
+
+    def _confirm(self, snapshots: Iterable[SnapshotMeta]) -> dict[Index, EntryCopy]:
+        search, stored = self._search, self.stored
+        indexes = sorted(search.copies, reverse=True)
+        # The end of the log vouches for nothing up to the snapshot, which may be of another leader's log.
+        later = _confirmed_among(
+            (search.copies[index] for index in indexes if index > self.snapshot.index),
+            chains={stored.last_index: stored.last_chain} | search.committed,
+            # In a sound log, what follows the end is a torn write.
+            term_ends={} if self._is_sound else {search.term: _NO_END},
+        )
+        earlier = _confirmed_among(
+            (search.copies[index] for index in indexes if index <= self.snapshot.index),
+            chains=search.committed,
+            term_ends={meta.term: meta.index for meta in snapshots},
+        )
+        return {copy.index: copy for copy in reversed([*later, *earlier])}
+
+    def _last_replayable(self) -> SnapshotMeta:
+        """The end of the log that follows the snapshot without a gap. Its log time is not filled in."""
+        index, term, chain = self.snapshot[:3]
+        while (copy := self.confirmed.get(Index(index + 1))) is not None:
+            if copy.previous_chain != chain or not copy.is_whole:
+                break
+            index, term, chain = copy.index, copy.term, copy.chain
+        return self.snapshot._replace(index=index, term=term, chain=chain)
+
+    def _unbroken_from(self) -> SnapshotMeta:
+        """Follow the chain back from the snapshot, but not into entries that compaction has given up."""
+        stored, base = self.stored, self.snapshot
+        while base.index and not (stored.released and base.index == stored.released):
+            copy = self.confirmed.get(base.index)
+            if copy is None or copy.chain != base.chain or copy.previous_chain is None:
+                break
+            # As in a log that is extended back from a peer's snapshot, term and time are unknown.
+            base = SnapshotMeta(
+                Index(base.index - 1), Term(0), copy.previous_chain, Micros(0), base.membership
+            )
+        is_stored_base = (base.index, base.chain) == (stored.base.index, stored.base.chain)
+        return stored.base if is_stored_base and base.index < self.snapshot.index else base
+
+
+def _confirmed_among(
+    descending: Iterable[list[EntryCopy]],
+    *,
+    chains: Mapping[Index, bytes],
+    term_ends: dict[Term, Index],
+) -> Iterator[EntryCopy]:
+    """Choose the best confirmed copy of each index. `term_ends` has each term's last confirmed index."""
+    following: EntryCopy | None = None
+    for copies in descending:
+        index = copies[0].index
+        chain = chains.get(index)
+        if chain is None and following is not None and following.index == index + 1:
+            chain = following.previous_chain
+        if chain is not None:
+            confirmed = [copy for copy in copies if copy.chain == chain]
+        else:
+            confirmed = [
+                copy for copy in copies if copy.is_own and index <= term_ends.get(copy.term, 0)
+            ]
+        following = max(confirmed, key=_quality, default=None)
+        if following is not None:
+            if following.is_intact:
+                term_ends.setdefault(following.term, index)
+            yield following
+
+
+def _quality(copy: EntryCopy) -> tuple[bool, bool, int]:
+    """Of copies that differ in their compacted bodies, the largest has the most."""
+    return copy.is_intact, copy.previous_chain is not None, copy.size
