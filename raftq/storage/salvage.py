@@ -171,7 +171,7 @@ class SalvagedLog:
             copy = self.confirmed.get(base.index)
             if copy is None or copy.chain != base.chain or copy.previous_chain is None:
                 break
-            # As in a log that is extended back from a peer's snapshot, term and time are unknown.
+            # Its term and time are unknown, and nothing needs them.
             base = SnapshotMeta(
                 Index(base.index - 1), Term(0), copy.previous_chain, Micros(0), base.membership
             )

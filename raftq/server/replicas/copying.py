@@ -10,7 +10,7 @@ from contextlib import closing
 from typing import Final
 
 from raftq.env import Disk, Environment
-from raftq.ids import NOBODY, Index, WriteSeq
+from raftq.ids import NOBODY, Index, Term, WriteSeq
 from raftq.limits import MIB, SEGMENT_BYTES_MAX
 from raftq.raft import membership as memberships
 from raftq.raft.entry import Buffer, Entry
@@ -76,7 +76,9 @@ def copy_log(environment: Environment, log: SalvagedLog, target: str, *, incarna
     )
     if start.index:
         reset_index = start.index if start.index > log.base.index else Index(0)
-        horizon = Horizon(log.base, reset_index, packed=())
+        # A term of 0 would make the next start look for entries below the base (`horizon.py`).
+        term = Term(max(log.base.term, 1) if log.base.index else 0)
+        horizon = Horizon(log.base._replace(term=term), reset_index, packed=())
         small_file.save(disk, f"{target}/{HORIZON}", encode_horizon(horizon))
     disk.sync_directory(target)
 
