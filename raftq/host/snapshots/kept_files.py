@@ -317,7 +317,10 @@ class KeptFileMaintainer:
         log = self._group.log
         if log.unconfirmed.await_repair(through, truncation_point(self._machine)):
             return True
-        if not (log.damage and log.holes and log.holes[0].first <= through):
+        # The messages of some holes were copied long ago, as when the horizon is lost.
+        copied_through = log.kept.complete_through
+        uncopied = [hole for hole in log.holes if hole.last > copied_through]
+        if not (log.damage and uncopied and uncopied[0].first <= through):
             self._awaits_repair_since = NEVER
             return False
         self._awaits_repair_since = min(self._awaits_repair_since, self._now)
