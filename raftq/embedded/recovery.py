@@ -132,7 +132,10 @@ class QuorumRecovery:
 
     def check_space(self, needed_bytes: int) -> None:
         """Check that the directory's disk has this much free space. Raises: InvalidArgument."""
-        recover.check_space(self._disk, needed_bytes)
+        try:
+            recover.check_space(self._disk, needed_bytes)
+        except OSError as error:
+            raise InvalidArgument(f"{self.data}: {error.strerror}") from error
 
     def is_rejoining(self) -> bool:
         """Whether the directory was prepared to rejoin, and still waits to be replaced."""
@@ -165,7 +168,7 @@ class QuorumRecovery:
 
         With `rejoins`, the directory becomes a replacement for its own node.
 
-        Raises: InvalidArgument if it does not fit on the disk, or OSError. In both cases nothing was decided.
+        Raises: OSError, also if it would not fit on the disk. Then nothing was decided.
         """
         assert self._identity is not None, "call inspect first"
         return recover.decide(

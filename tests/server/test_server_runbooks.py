@@ -15,6 +15,7 @@ from raftq.server.replicas import manifest, recover, rejoin
 from raftq.sim.environment.disk import SimulatedCrash
 from raftq.sim.operators import recovering
 from raftq.storage import small_file
+from raftq.storage.group_log import GroupLog
 
 
 def held_by(world, name):
@@ -226,8 +227,12 @@ def test_a_crash_anywhere_in_a_rejoin_leaves_old_or_new(step):
             recover.finish(environment)
             identity, _ = recover.examine(environment)
             rows = manifest.load(disk)
-            log = recover.open_log(
-                environment, "group-1", rows[1].incarnation or identity.incarnation
+            log = GroupLog.open(
+                disk,
+                environment.clock,
+                "group-1",
+                incarnation=rows[1].incarnation or identity.incarnation,
+                boot=environment.boot,
             )
             log.close()
             assert log.last_index

@@ -5,7 +5,7 @@ from functools import cache
 import pytest
 from support.kept_files import EVENTS, TUNING, age, check_all_is_there, find
 from support.lost_majority import Offline
-from support.replacing import ask, restore, wait_until_changed
+from support.replacing import ask, restore
 from support.stopped_cluster import StoppedCluster, find_body, force, stored_entries
 
 from raftq.errors import Corrupted, InvalidArgument
@@ -83,7 +83,8 @@ def test_gaps_before_the_snapshot_cost_their_own_messages_and_new_replicas_get_t
         world.start()
         for name in "n2", "n3":
             ask(world, name)
-        wait_until_changed(world, "n3")
+        world.until(lambda: len(world.group("n1", 1).raft.membership.voters) == 3, 30)
+        world.run(3)
         world.until(lambda: world.digests_agree(1))
         world.kill("n1")
         expect_orders(world, without(5, 30, 31))
@@ -202,7 +203,7 @@ def test_a_recovery_that_does_not_fit_changes_nothing():
         destroy(offline.disk, 5)
         before, needed = offline.keep(), offline.holdings()[1].needed_bytes
         offline.disk.capacity_bytes = offline.disk.used_bytes + needed - 1
-        with pytest.raises(InvalidArgument, match="MiB of free disk space"):
+        with pytest.raises(OSError, match="MiB of free disk space"):
             force(world, "n1", accepts_loss=True)
         assert offline.keep() == before
         offline.disk.capacity_bytes += 1

@@ -255,6 +255,8 @@ def _show_entries(directory: Directory, start: int, limit: int, *, as_json: bool
                     f"continues alone as {recovered['replica']}, without the majority of "
                     f"{recovered['former']}"
                 )
+                if "dropped_through" in recovered:
+                    remark += f"; the entries after a gap, up to {recovered['dropped_through']}, were dropped"
             print_text(
                 f"{entry.index:>10}  term {entry.term}  {fields['kind']:<10} {entry.size:>9} B  "
                 f"{entry.chain.hex()[:16]}  {location} at {found.position}{remark}"

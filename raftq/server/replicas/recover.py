@@ -50,6 +50,7 @@ restarts with its old disks, it forms a second cluster, which nothing here can p
 directories must not be started as they are.
 """
 
+import errno
 from collections.abc import Collection, Iterable
 from contextlib import closing
 from dataclasses import replace
@@ -205,12 +206,13 @@ def needed_bytes(reports: Iterable[ReplicaReport], groups: Collection[GroupId]) 
 def check_space(disk: Disk, needed: int) -> None:
     """Check that a recovery fits. One that ran out of space would keep the node from starting.
 
-    Raises: InvalidArgument.
+    Raises: OSError.
     """
     if (free := disk.free_bytes()) < needed:
-        raise InvalidArgument(
+        raise OSError(
+            errno.ENOSPC,
             f"nothing was done: the recovery needs {-(-needed // MIB)} MiB of free disk space, and "
-            f"{free // MIB} MiB are free. Free some, or move the data directory to a larger disk"
+            f"{free // MIB} MiB are free. Free some, or move the data directory to a larger disk",
         )
 
 
@@ -228,7 +230,7 @@ def decide(
 
     `source` is the directory to copy a single group from. New replica ids are higher than `above`.
 
-    Raises: InvalidArgument if the recovery does not fit on the disk, or OSError; then nothing was decided.
+    Raises: OSError, also if the recovery would not fit on the disk; then nothing was decided.
     """
     entropy = environment.entropy
     chosen = [each for each in reports if each.group in groups]
