@@ -122,6 +122,10 @@ REPAIR_PAUSE_MICROS_MIN = 250_000
 """The first retry delay when no peer has the lost entries, in microseconds."""
 REPAIR_PAUSE_MICROS_MAX = 30_000_000
 """The longest such delay, in microseconds."""
+READ_RETRY_MICROS = 5 * SECOND
+"""Microseconds for which a file is read again after an error, before it is replaced or counts as damaged."""
+UNREADABLE_EXIT_MICROS = 90 * SECOND
+"""Microseconds after which a node exits if it can neither read its data nor get it from a connected peer."""
 RETENTION_EVERY_MICROS = 300 * SECOND
 """Microseconds between a log's compaction checks, unless a snapshot triggers one sooner."""
 EXPIRE_EVERY_MICROS = 10 * SECOND

@@ -37,7 +37,7 @@ from raftq.env.entropy import RealEntropy, secure_bytes
 from raftq.env.network import RealNetwork, is_wildcard, own_host, parse_ip
 from raftq.env.offload import offload
 from raftq.errors import AuthenticationFailed, InvalidArgument, RaftqError
-from raftq.limits import BALLAST_BYTES, FEATURE_LEVEL, MAX_NODE_NAME, MIB
+from raftq.limits import BALLAST_BYTES, FEATURE_LEVEL, MAX_NODE_NAME, MIB, READ_RETRY_MICROS, SECOND
 from raftq.observability.logs import logger
 from raftq.security import scram
 from raftq.security.pending_connections import small_port_limit
@@ -273,7 +273,12 @@ class LoopRuntime:
             self.kill()
 
     async def _start(self, config: NodeConfig) -> None:
-        environment = environment_of(RealDisk(str(self._options.data)))
+        disk = RealDisk(str(self._options.data))
+        with disk.retrying_reads(READ_RETRY_MICROS / SECOND):
+            await self._start_on(disk, config)
+
+    async def _start_on(self, disk: RealDisk, config: NodeConfig) -> None:
+        environment = environment_of(disk)
         if self._options.clock is not None:
             environment = replace(environment, clock=self._options.clock)
             # A test moves its clock on purpose.

@@ -12,6 +12,7 @@ Rules
    closes its sockets, which would delay failover.
 4. `unlock` waits for the background work and stops it. The disk must not be used afterwards.
 5. Files that root creates are given to the owner of the data directory.
+6. Inside `retrying_reads`, a failed read is repeated, which blocks. That is for a node that serves nobody yet.
 """
 
 import asyncio
@@ -22,9 +23,10 @@ import os
 import pathlib
 import secrets
 import signal
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Literal
+from typing import Literal, TypeVar
 
 from raftq.env import Buffer, File
 from raftq.env.aio import AioSync, AioUnavailableError
@@ -58,6 +60,40 @@ DISCARDED_PREFIX = "discarded-"
 
 _ZEROS = bytes(ZEROS_STEP_BYTES)
 
+_NO_FALLOCATE = frozenset({errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL, errno.ENOSYS})
+"""How file systems say that they cannot reserve space."""
+
+_LASTING_ERRORS = (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError)
+_READ_PAUSE_SECONDS = 0.05
+
+_Result = TypeVar("_Result")
+
+
+class _ReadRetries:
+    """The time for which one disk's failed reads may still be repeated, all together."""
+
+    def __init__(self) -> None:
+        self.seconds_left = 0.0
+
+    def call(self, read: Callable[[], _Result]) -> _Result:
+        try:
+            return read()
+        except OSError as error:
+            return self.repeat(read, error)
+
+    def repeat(self, read: Callable[[], _Result], error: OSError) -> _Result:
+        """Repeat a read that has failed with `error`. Raises: OSError once the time is used up."""
+        while self.seconds_left > 0 and not isinstance(error, _LASTING_ERRORS):
+            begun = monotonic_seconds()
+            time.sleep(_READ_PAUSE_SECONDS)
+            try:
+                return read()
+            except OSError as again:
+                error = again
+            finally:
+                self.seconds_left -= monotonic_seconds() - begun
+        raise error
+
 
 def sync_data(fd: int) -> None:
     """Make a file's data durable.
@@ -86,15 +122,17 @@ def _full_fsync(fd: int) -> bool:
 class RealFile:
     """One open descriptor. `sync_with` starts a sync and reports its result."""
 
-    __slots__ = ("_close_with", "_closing", "_fd", "_path", "_sync_with", "_syncing")
+    __slots__ = ("_close_with", "_closing", "_fd", "_path", "_retries", "_sync_with", "_syncing")
 
     def __init__(
         self,
         path: str,
         fd: int,
         sync_with: Callable[[int, Done], None],
-        close_with: Callable[[int], None] = close_descriptor,
+        close_with: Callable[[int], None],
+        retries: _ReadRetries,
     ) -> None:
+        self._retries = retries
         self._close_with = close_with
         self._path = path
         self._fd = fd
@@ -148,12 +186,16 @@ class RealFile:
 
     def read(self, position: int, length: int) -> bytes:
         assert not self._closing, "read after close"
-        data = os.pread(self._fd, length, position)
+        try:
+            data = os.pread(self._fd, length, position)
+        except OSError as error:
+            data = self._retries.repeat(partial(os.pread, self._fd, length, position), error)
         if len(data) == length or not data:
             return data
         parts = [data]
         count = len(data)
-        while count < length and (data := os.pread(self._fd, length - count, position + count)):
+        while count < length and data:
+            data = self._retries.call(partial(os.pread, self._fd, length - count, position + count))
             parts.append(data)
             count += len(data)
         return b"".join(parts)
@@ -179,6 +221,7 @@ class RealDisk:
         self._stopping: Promise[None] = Promise()
         self._is_unlocking = False
         self._reserve = DescriptorReserve()
+        self._retries = _ReadRetries()
         # A volume may be root's, with the node's files in it. A new directory follows its parent.
         nearest = next(each for each in (self._root, *self._root.parents) if each.exists())
         self._owner = owner_of(nearest, self._root / "node")
@@ -198,8 +241,20 @@ class RealDisk:
 
     def open(self, path: str, *, create: bool = False) -> File:
         opening = self._create if create else os.open
-        fd = self._reserve.call(partial(opening, self._full(path), os.O_RDWR | os.O_CLOEXEC))
-        return RealFile(path, fd, self._sync_with, self._reserve.close)
+        attempt = partial(
+            self._reserve.call, partial(opening, self._full(path), os.O_RDWR | os.O_CLOEXEC)
+        )
+        fd: int = attempt() if create else self._retries.call(attempt)
+        return RealFile(path, fd, self._sync_with, self._reserve.close, self._retries)
+
+    @contextlib.contextmanager
+    def retrying_reads(self, seconds: float) -> Iterator[None]:
+        """Repeat failed reads inside this block, for up to `seconds` in all (rule 6)."""
+        self._retries.seconds_left = seconds
+        try:
+            yield
+        finally:
+            self._retries.seconds_left = 0.0
 
     def _create(self, full: pathlib.Path, flags: int) -> int:
         fd = os.open(full, flags | os.O_CREAT | os.O_EXCL, 0o600)
@@ -213,13 +268,12 @@ class RealDisk:
 
     def prepare(self, path: str, size: int, done: Done, *, written: bool) -> None:
         assert size > 0, "an empty file needs no preparing"
-        # Where extents cannot be reserved, writing them is the only way.
-        written = written or not hasattr(os, "posix_fallocate")
         self._preparers.submit(partial(self._make, self._full(path), size, written), done)
 
     def names(self, directory: str) -> list[str]:
+        full = self._full(directory)
         try:
-            names = self._reserve.call(partial(os.listdir, self._full(directory)))
+            names = self._retries.call(lambda: self._reserve.call(lambda: os.listdir(full)))  # noqa: PTH208
         except FileNotFoundError:
             return []
         return sorted(name for name in names if not name.startswith(DISCARDED_PREFIX))
@@ -347,10 +401,9 @@ class RealDisk:
         """Runs on the preparing thread. Removes the file if it cannot be completed."""
         fd = self._create(full, os.O_WRONLY | os.O_CLOEXEC)
         try:
-            if hasattr(os, "posix_fallocate"):
-                # Gives contiguous extents, and detects a full disk before any zeros are written.
-                os.posix_fallocate(fd, 0, size)
-            if written:
+            # Reserving gives contiguous extents, and detects a full disk before any zeros are written.
+            is_reserved = _reserve_space(fd, size)
+            if written or not is_reserved:
                 self._fill(fd, size)
             else:
                 sync_data(fd)
@@ -398,6 +451,19 @@ class RealDisk:
                 # Leave the disk to the logs for as long as the sync took.
                 if position < size:
                     self._stopping.wait(monotonic_seconds() - begun)
+
+
+def _reserve_space(fd: int, size: int) -> bool:
+    """Allocate a file's blocks without writing them; False if the system or the file system cannot."""
+    if not hasattr(os, "posix_fallocate"):
+        return False
+    try:
+        os.posix_fallocate(fd, 0, size)
+    except OSError as error:
+        if error.errno not in _NO_FALLOCATE:
+            raise
+        return False
+    return True
 
 
 def _is_last_reference(fd: int) -> bool:

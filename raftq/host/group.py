@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from raftq.env import Environment
-from raftq.errors import Busy, RaftqError, StorageFull
+from raftq.errors import Busy, Corrupted, RaftqError, StorageFull
 from raftq.host.alarms import full_text
 from raftq.host.applier import Applier
 from raftq.host.background import BackgroundAllowance
@@ -36,6 +36,7 @@ from raftq.host.proposals.pending import Proposal, Proposals, Redirect
 from raftq.host.proposals.predicted import Prediction, Predictor
 from raftq.host.proposals.window import CommitWindow
 from raftq.host.repair.coordinator import RepairCoordinator
+from raftq.host.snapshots.checker import SnapshotChecker
 from raftq.host.snapshots.kept_files import CopyLock
 from raftq.host.snapshots.loader import SnapshotLoader
 from raftq.host.snapshots.reclaim import SpaceReclaimer
@@ -69,6 +70,7 @@ from raftq.raft.entry import Command
 from raftq.raft.messages import REPLIES, Append, Heartbeat
 from raftq.raft.timing import MeasuredDelays
 from raftq.storage.group_log import GroupLog
+from raftq.storage.reading import is_read_error
 from raftq.wire.repair_messages import RepairMessage
 
 _log = logger("raftq.host")
@@ -236,8 +238,8 @@ class Group:
         on_respond = None if self._hooks is None else partial(self._hooks.answering, self)
         predictor = Predictor(self, self._loop, self.proposals.candidate, on_respond)
         self.applier: Applier = Applier(self, self._clock, loader, predictor, budget)
-        self._restore()
         self.snapshotter: Snapshotter = Snapshotter(self, self._loop, tuning, stepper)
+        self._restore()
         return loader
 
     def _start_maintenance(
@@ -270,12 +272,13 @@ class Group:
         retention = ReplicaRetention(
             self, self._clock, tuning, propose, reclaimer, copy_lock, node_level
         )
+        checker = SnapshotChecker(self, self.snapshotter.take_now)
         self.maintenance: Maintenance = Maintenance(
-            self, repair, retention, reclaimer, transfers, loader
+            self, repair, retention, reclaimer, transfers, loader, checker
         )
 
     def _make_core(self, state: HardState, draw: Callable[[int], int], *, may_vote: bool) -> Raft:
-        return Raft(
+        core = Raft(
             replica=self.replica,
             state=state,
             log=self.log,
@@ -289,6 +292,10 @@ class Group:
             defer_micros=Micros(0 if self.group == METADATA_GROUP else DEFERRAL_MICROS),
             timing=self.delays.timing,
         )
+        if self.log.unreadable.count:
+            # It has skipped those entries, which may change the configuration.
+            self.maintenance.repair.fetcher.renews_core = True
+        return core
 
     def _replace_core(self, draw: Callable[[int], int]) -> None:
         """Continue with a new core that has read the repaired log."""
@@ -304,6 +311,7 @@ class Group:
     def _restore(self) -> None:
         """Restore the state machine from the newest snapshot, if there is one."""
         self.applied_index = self.applier.restore()
+        self.snapshotter.restored(self.log.snapshot)
         if self._hooks is not None:
             self._hooks.restored(self)
 
@@ -591,6 +599,8 @@ class Group:
                 self.end_quiet()  # To notice free space, and transfer leadership, without delay.
         if now >= self.maintenance.run_at or self.raft.log.damaged:
             self.maintenance.tick(now)
+            if self.log.has_failed:
+                return
         raft = self.raft  # Maintenance may have replaced the core.
         self._drain()
         if self.leading is not (raft.role is Role.LEADER) or raft.leader != self._reported_leader:
@@ -662,7 +672,11 @@ class Group:
         if index > self.applied_index:
             return None
         log = self.log
-        term, chain, log_time = log.term(index), log.chain(index), log.log_time(index)
+        term, chain = log.term(index), log.chain(index)
+        try:
+            log_time = log.log_time(index)
+        except Corrupted:
+            log_time = self.raft.log.last_log_time if index == self.raft.last_index else None
         return LogPosition(index, term or Term(0), chain or bytes(16), log_time or Micros(0))
 
     def _drain(self) -> None:
@@ -776,7 +790,13 @@ class Group:
         self.proposals.fail(unknown=self.redirect(applied=True), not_applied=self.redirect())
 
     def crashed(self, error: Exception) -> None:
-        """A bug left this replica in an unknown state. The node's other groups keep running."""
+        """A bug left this replica in an unknown state. The node's other groups keep running.
+
+        After a disk error the node stops instead, because a restart ends that state.
+        """
+        if is_read_error(error):
+            self.log.fail(error if isinstance(error, OSError) else OSError(str(error)))
+            return
         self.quarantine(f"internal error: {error!r}")
         self._loop.call_exception_handler(
             {"message": "a Ready loop iteration failed", "exception": error}

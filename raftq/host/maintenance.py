@@ -7,6 +7,7 @@ second. A quiesced replica iterates about once a second, so there it may wait fo
 
 from raftq.host.alarms import DiskAlarm
 from raftq.host.repair.coordinator import RepairCoordinator
+from raftq.host.snapshots.checker import SnapshotChecker
 from raftq.host.snapshots.loader import SnapshotLoader
 from raftq.host.snapshots.reclaim import SpaceReclaimer
 from raftq.host.snapshots.retention import ReplicaRetention
@@ -18,6 +19,9 @@ from raftq.ids import (
 from raftq.limits import (
     SECOND,
 )
+from raftq.observability.logs import logger
+
+_log = logger("raftq.host")
 
 
 class Maintenance:
@@ -31,13 +35,17 @@ class Maintenance:
         reclaimer: SpaceReclaimer,
         transfers: SnapshotTransfers,
         loader: SnapshotLoader,
+        checker: SnapshotChecker,
     ) -> None:
         self.repair = repair
         self.retention = retention
         self.reclaimer = reclaimer
         self.transfers = transfers
         self._loader = loader
+        self._checker = checker
+        self._group = group
         self._log = group.log
+        self._retention_paused_until = Micros(0)
         self._disk_alarm = DiskAlarm(group.group, group.nodes.get(group.replica))
         self.run_at = Micros(0)
         """Maintenance runs in the first iteration from this time on."""
@@ -53,9 +61,25 @@ class Maintenance:
         """Run all components once. The iteration must call this before it takes a Ready from Raft."""
         repair, retention, transfers = self.repair, self.retention, self.transfers
         repair.tick(now)
-        retention.tick(now)
+        if self._group.stopped:
+            return
+        self._tick_retention(now)
         transfers.tick(now)
+        self._checker.tick(now, has_state=repair.has_state)
         self._disk_alarm.check(is_full=self._log.is_full, now=now)
-        self.deadline = min(repair.deadline, retention.deadline, transfers.deadline)
+        retention_at = max(retention.deadline, self._retention_paused_until)
+        self.deadline = min(
+            repair.deadline, retention_at, transfers.deadline, self._checker.deadline
+        )
         self.run_at = Micros(0 if repair.is_active else min(self.deadline, now + SECOND))
         self._loader.tick()
+
+    def _tick_retention(self, now: Micros) -> None:
+        if now < self._retention_paused_until:
+            return
+        try:
+            self.retention.tick(now)
+        except OSError as error:
+            # The directory cannot be listed, for example. Any step of compaction may be repeated.
+            _log.warning("compaction is postponed", group=self._group.group, error=str(error))
+            self._retention_paused_until = Micros(now + SECOND)

@@ -235,9 +235,11 @@ class Node:
         self.dispatcher = OperationDispatcher(context, router, calls)
         add = self.dispatcher.add
         add(LeaderAnnouncements(context, calls))
-        self.replicas = ReplicaStore(context, observer=self)
         stats = self.stats = NodeStats(context, router.leaders.announced)
         self.health = GroupHealth(context, router, calls)  # Finds the groups without a quorum.
+        self.replicas = ReplicaStore(
+            context, observer=self, is_led=self.health.is_led_elsewhere, fail=self._fail
+        )
 
         coalescer, relay = (
             PublishCoalescer(context, router, stats),

@@ -10,8 +10,8 @@ Modules
     formats       unit, segment, index_file, patch, patch_index, horizon, snapshots, small_file, recovered
     writing       log_writer, append, spare (preallocated segments), ballast (emergency space)
     reading       reading, imported, extent, retained_size; the in-memory indexes are index and batch_index
-    startup       recovery, walk, replay, file_cache
-    corruption    damage, scrub, patches
+    startup       recovery, walk, replay, file_cache, read_guard
+    corruption    damage, scrub, patches; unreadable, for read errors
     catching up   resets, unconfirmed
     compaction    compaction, erasure, old_snapshots; kept holds the live batches of truncated entries
     salvage       salvage, entry_search, bit_flips, for a forced recovery

@@ -7,6 +7,7 @@ Rule 1. Only an entry that fails its own hash chain check becomes a hole. An ent
         predecessor is kept, even if the write around it is corrupted.
 Rule 2. Each reason is recorded once, and stays after the repair. Of very many, the first and the
         latest are kept.
+Rule 3. Entries that cannot be read become a hole too, but are read again (`unreadable.py`).
 """
 
 from collections.abc import Callable, Iterator
@@ -14,10 +15,13 @@ from contextlib import closing
 from typing import Final
 
 from raftq.env import Disk, File
+from raftq.errors import Corrupted
 from raftq.ids import Index
-from raftq.storage.reading import LogFiles
+from raftq.storage import patch as patch_format
+from raftq.storage.reading import LogFiles, UnreadableEntry, is_read_error
 from raftq.storage.recovery import RecoveredLog
 from raftq.storage.segment import segment_name
+from raftq.storage.unreadable import UnreadableEntries
 
 REASONS_MAX: Final = 100
 
@@ -48,15 +52,41 @@ class LogDamage:
         self._contents = recovered.contents
         self._snapshots = recovered.snapshots
         self._files = files
+        self.unreadable = UnreadableEntries(
+            recovered.contents, files, read_patch=self._read_patch, verify=self._verify
+        )
 
     def suspect(self, start: Index, stop: Index, reason: str) -> bool:
         """Turn the first run of invalid entries in [start, stop) into a hole; False if none."""
         found = self._files.unsound_around(start, stop)
         if found is None:
             return False
-        self._contents.lose(*found)
-        self.note(f"entries {found[0]} to {found[1]}: {reason}")
+        if found.read_error is not None:
+            self.lose_unreadable(found.first, found.last, found.read_error)
+            return True
+        self.unreadable.forget_filled()  # Or entries that were repaired would count as unreadable again.
+        self._contents.lose(found.first, found.last)
+        self.note(f"entries {found.first} to {found.last}: {reason}")
         return True
+
+    def lose_unreadable(self, first: Index, last: Index, error: str) -> None:
+        """Turn stored entries into a hole until they can be read again or are repaired."""
+        self.unreadable.lose(first, last, error)
+        self.note(f"entries {first} to {last}: {error}")
+
+    def _verify(self, first: Index, last: Index) -> None:
+        """Turn all invalid entries among these into holes."""
+        while self.suspect(first, Index(last + 1), "they do not verify after a read error"):
+            continue
+
+    def _read_patch(self, name: str) -> patch_format.Patch:
+        """Read and verify a patch file. Raises: Corrupted, which is an UnreadableEntry after a read error."""
+        try:
+            with closing(self._disk.open(f"{self._directory}/{name}")) as file:
+                return patch_format.read(file, incarnation=self.incarnation)
+        except (Corrupted, OSError) as error:
+            kind = UnreadableEntry if is_read_error(error) else Corrupted
+            raise kind(str(error)) from error
 
     def suspect_bytes(self, segment: int, start: int, stop: int, reason: str) -> None:
         """Turn the invalid entries in a corrupted byte range of a segment into holes."""
@@ -82,10 +112,14 @@ class LogDamage:
         stored = [segment for _, segment in entries.runs() if segment not in gone]
         return [(segment, entries.end_in(segment)) for segment in stored]
 
+    def open_segment(self, segment: int) -> File:
+        """Open a segment, which the caller must close. Raises: OSError."""
+        return self._disk.open(f"{self._directory}/{segment_name(segment)}")
+
     def segment_file(self, segment: int) -> File | None:
-        """Open a segment, which the caller must close; None if that fails."""
+        """Like `open_segment`, but None if that fails."""
         try:
-            return self._disk.open(f"{self._directory}/{segment_name(segment)}")
+            return self.open_segment(segment)
         except OSError:
             return None
 
@@ -100,6 +134,9 @@ class LogDamage:
     def check_snapshots(self) -> Iterator[int]:
         """Verify the snapshots, yielding after each slice. Invalid ones are no longer served."""
         yield from self._snapshots.check()
+        self.note_snapshot_problems()
+
+    def note_snapshot_problems(self) -> None:
         for problem in self._snapshots.problems:
             self.note_harmless(problem)
         self._snapshots.problems.clear()

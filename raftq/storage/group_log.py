@@ -38,14 +38,14 @@ from raftq.storage.kept.store import KeptStore
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patch import Patch
 from raftq.storage.patches import PatchStore
-from raftq.storage.reading import LogFiles, StoredBatch, batches_in
+from raftq.storage.reading import LogFiles, StoredBatch, UnreadableEntry, batches_in
 from raftq.storage.recovery import RecoveredLog
 from raftq.storage.scrub import scrub
 from raftq.storage.segment import is_segment
 from raftq.storage.sizes import DEFAULT_SIZES, Sizes
 from raftq.storage.snapshots import SnapshotStore, SnapshotWriter
 from raftq.storage.unconfirmed import UnconfirmedEntries
-from raftq.storage.walk import Condition
+from raftq.storage.walk import Condition, SegmentWalk
 
 __all__ = ["Condition", "GroupLog", "Sizes", "StoredBatch"]
 
@@ -83,6 +83,11 @@ class GroupLog(LogWriter):
         self.listings = recovered.snapshots.listings
         """Keeps deleted files readable for the remote tools that have listed them."""
         self._damage = LogDamage(disk, directory, recovered, self._files)
+        self.unreadable = self._damage.unreadable
+        """The entries that are lost only because of a read error."""
+        self.unreadable.commit_index = lambda: self.commit_index
+        self.opening_error = ""
+        """A read error that recovery has taken for damage, until that is repaired."""
         self._patches = PatchStore(
             disk,
             directory,
@@ -168,11 +173,13 @@ class GroupLog(LogWriter):
         sizes: Sizes = DEFAULT_SIZES,
         progress: recovery.Progress | None = None,
         keeps_history: bool = False,
+        check_end: Callable[[SegmentWalk], None] | None = None,
     ) -> "GroupLog":
         """Recover the log in `directory`. All of it is durable when this returns.
 
         `boot` is the operating system's boot id: while it is unchanged, the page cache has
-        survived. Check `condition` before trusting the replica.
+        survived. Check `condition` before trusting the replica. What cannot be read counts as
+        corrupted, unless `disk` and `check_end` are those of a `ReadGuard`.
 
         With `keeps_history`, the installation of a snapshot keeps the committed entries before it (`resets.py`).
         A log with messages needs that. Otherwise only those resets do that the horizon names.
@@ -187,6 +194,7 @@ class GroupLog(LogWriter):
             segment_bytes=sizes.segment_bytes_first,
             progress=progress,
             keeps_history=keeps_history,
+            check_end=check_end,
         ).run()
         return cls(disk, clock, directory, recovered, sizes=sizes)
 
@@ -275,6 +283,18 @@ class GroupLog(LogWriter):
         return self._damage.reasons
 
     @property
+    def read_error(self) -> str:
+        """The latest error of a read of entries or kept files."""
+        in_log = self.opening_error or self.unreadable.error
+        return in_log if self.holes or self.needs_snapshot else self.kept.files.read_error
+
+    def reject_snapshot(self, index: Index, problem: str) -> bool:
+        """Record that a snapshot is invalid, and stop using it. Returns False if it was not in use."""
+        was_used = self._snapshots.reject(index, problem)
+        self._damage.note_snapshot_problems()
+        return was_used
+
+    @property
     def lost_snapshot(self) -> bool:
         """Whether a corrupted snapshot is newer than all valid ones."""
         return self._snapshots.has_lost_newest
@@ -336,6 +356,8 @@ class GroupLog(LogWriter):
         while index > self._contents.entries.first_index:
             try:
                 found = self._files.log_time(index)
+            except UnreadableEntry:
+                raise
             except Corrupted:
                 found = None
             if found is not None:
@@ -374,7 +396,10 @@ class GroupLog(LogWriter):
             try:
                 found = self._files.entries(start, locations)
             except Corrupted as error:
-                self._damage.suspect(start, Index(start + len(locations)), str(error))
+                is_recorded = self._damage.suspect(start, Index(start + len(locations)), str(error))
+                if not is_recorded and isinstance(error, UnreadableEntry) and len(locations) == 1:
+                    # The error has passed already, but Raft skips this entry and must learn of its return.
+                    self._damage.lose_unreadable(start, start, str(error))
                 raise
         size = sum([entry.size for entry in found])
         for index in range(start + len(found), min(stop, self.last_index + 1)):
@@ -484,8 +509,10 @@ class GroupLog(LogWriter):
             for index in self._entries_of(runs):
                 if records_damage:
                     self.record_damage(index, index, str(error))
+                    if isinstance(error, UnreadableEntry) and contents.entries.is_lost(index):
+                        break  # The reads of the others may fail too, and slowly.
                 elif unsound := self._files.unsound_around(index, Index(index + 1)):
-                    raise UnrecordedDamageError(*unsound, str(error)) from error
+                    raise UnrecordedDamageError(unsound.first, unsound.last, str(error)) from error
             raise
         if waiting:
             size = sum([len(batch.data) for batch in found])

@@ -294,6 +294,16 @@ class EntryIndex:
         self._carve_patches(first, last)
         insort(self._patches, run, key=_FIRST)
         self._by_file.setdefault(run.file, []).append(run)
+        self._fill(first, last)
+
+    def restore(self, first: Index, lengths: "array[int]") -> None:
+        """Read the lost entries from `first` on from their segment again, where they have these lengths."""
+        at = first - self._origin - 1
+        self._lengths[at : at + len(lengths)] = lengths
+        self._fill(first, Index(first + len(lengths) - 1))
+
+    def _fill(self, first: Index, last: Index) -> None:
+        """Remove [first, last] from the holes."""
         low = bisect_left(self.holes, first, key=_SECOND)
         high = bisect_right(self.holes, last, key=_FIRST)
         rest = [

@@ -381,6 +381,10 @@ class LogWriter:
         if not self._closed:
             self._flush()
 
+    @property
+    def has_failed(self) -> bool:
+        return self._failed
+
     def fail(self, error: OSError) -> None:
         """Stop for good, because the disk cannot be trusted any more. Nothing is written or reported after this."""
         if not self._failed:

@@ -21,7 +21,7 @@ from raftq.storage.index import PATCH, Hole
 from raftq.storage.listings import FileListings
 from raftq.storage.patch import PATCH_HEADER_BYTES, Patch, encode, patch_name, range_of, read
 from raftq.storage.patch_index import IndexedPatch, index_name_of, index_patch
-from raftq.storage.reading import LogFiles
+from raftq.storage.reading import LogFiles, is_read_error
 from raftq.storage.replay import LogContents
 from raftq.storage.small_file import TEMPORARY
 
@@ -185,6 +185,8 @@ class PatchStore:
     def refute(self, index: Index) -> None:
         """Mark the entry after a hole as lost, because it does not follow from peers' entries."""
         entries = self._contents.entries
+        if self._files.is_unreadable(index):
+            return  # It contradicts nothing, and `unreadable.py` adds it to the hole.
         if entries.first_index <= index <= entries.last_index and not entries.is_lost(index):
             self._contents.lose(index, index)
             self._lost(f"entry {index}")
@@ -263,14 +265,19 @@ class PatchStore:
         return self._contents.entries.patched()
 
     def check(self, part: Hole) -> int:
-        """Verify the patch that holds `part` and return its size. A bad one becomes a hole."""
+        """Verify the patch that holds `part` and return its size. A bad one becomes a hole.
+
+        Raises: Corrupted or OSError if it cannot be read.
+        """
         location = self._contents.entries.location(part.first)
         if location is None or location.segment < PATCH:
             return 0
         name = self._files.patch_names[location.segment]
         try:
             return sum(entry.size for entry in self._read(name).entries)
-        except (Corrupted, OSError):
+        except (Corrupted, OSError) as error:
+            if is_read_error(error):
+                raise
             if part in self.in_use():
                 self._contents.lose(*part)
                 self._lost(name)

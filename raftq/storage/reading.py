@@ -2,12 +2,13 @@
 
 `GroupLog` reads through it, from segments and from patches (files of repaired or compacted entries).
 Entries are verified by the log's hash chain, and batches by their checksum. Data that fails raises
-`Corrupted` and is never served. Items that are close together in a file share one read.
+`Corrupted` and is never served; after a read error, that is an `UnreadableEntry`. Items that are close together in a file share one read.
 """
 
 from bisect import bisect_left
 from collections import OrderedDict, deque
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
 from struct import Struct
@@ -59,8 +60,30 @@ assert _COUNT_AND_CHECKSUM.size == HEADER_BYTES
 _CHECKED: Final = slice(HEADER_BYTES - 8)  # All but the checksum.
 _PAYLOAD: Final = slice(HEADER_BYTES, None)
 
+UNREADABLE_RUN_MAX: Final = 64
+"""The most entries that one search finds unreadable. A disk that fails every read must not be read to its end."""
+
 PROVED_CHAINS: Final = 8
 """Verified chain values to remember: one per sequential reader, such as a catch-up or repair."""
+
+
+class UnreadableEntry(Corrupted):
+    """A file of the log cannot be read at present. Its bytes may be intact."""
+
+
+def is_read_error(error: BaseException) -> bool:
+    """Whether this error, or its cause, says that a file exists but could not be read."""
+    cause = error.__cause__ if isinstance(error, Corrupted) else error
+    return isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError)
+
+
+class InvalidEntries(NamedTuple):
+    """A run of entries that cannot be served."""
+
+    first: Index
+    last: Index
+    read_error: str | None
+    """Why they cannot be read, or None if they are corrupted."""
 
 
 class StoredBatch(NamedTuple):
@@ -147,11 +170,16 @@ class LogFiles:
             file.close()
         self._open.clear()
 
-    def _read(self, segment: int, start: int, stop: int) -> bytes:
+    def read(self, segment: int, start: int, stop: int) -> bytes:
+        """The unverified bytes [start, stop) of a segment or patch. Raises: Corrupted."""
         try:
             data = self.file(segment).read(start, stop - start)
         except OSError as error:
-            raise Corrupted(f"segment {segment} cannot be read at {start}: {error}") from error
+            if segment != self._current:
+                self.close_file(segment)  # The descriptor may be what has gone bad.
+            kind = UnreadableEntry if is_read_error(error) else Corrupted
+            name = self.patch_names.get(segment, f"segment {segment}")
+            raise kind(f"{name} cannot be read at {start}: {error}") from error
         if len(data) != stop - start:
             raise Corrupted(f"segment {segment} ends at {start + len(data)}, not at {stop}")
         return data
@@ -163,7 +191,7 @@ class LogFiles:
         if location is None:
             return None
         start = location.position
-        fields = HEADER.unpack(self._read(location.segment, start, start + ENTRY_HEADER_BYTES))
+        fields = HEADER.unpack(self.read(location.segment, start, start + ENTRY_HEADER_BYTES))
         if fields[5] != index:
             raise Corrupted(f"segment {location.segment} holds no entry {index} at {start}")
         return fields
@@ -179,7 +207,7 @@ class LogFiles:
         length = ENTRY_HEADER_BYTES + 8 * fields[8] + fields[9]
         if length > location.length:
             raise Corrupted(f"the command headers of entry {index} are longer than the entry")
-        return location, self._read(location.segment, location.position, location.position + length)
+        return location, self.read(location.segment, location.position, location.position + length)
 
     def _stated_chain(self, index: Index) -> bytes | None:
         """The unverified chain value at `index`, from its entry if that is stored."""
@@ -242,7 +270,7 @@ class LogFiles:
             for index, position in enumerate(positions, start + len(found)):
                 if position >= stop:
                     first, stop = position, next(stops)
-                    view = memoryview(self._read(segment, first, stop))
+                    view = memoryview(self.read(segment, first, stop))
                 entry = parse(view, position - first)
                 if previous is not None and not verify(entry, previous):
                     raise Corrupted(f"entry {index} in segment {segment} breaks the chain")
@@ -262,7 +290,7 @@ class LogFiles:
         if location is None:
             return None
         start = location.position
-        entry = parse(memoryview(self._read(location.segment, start, start + location.length)))
+        entry = parse(memoryview(self.read(location.segment, start, start + location.length)))
         if entry.index != index:
             raise Corrupted(f"segment {location.segment} holds no entry {index} at {start}")
         return entry
@@ -276,28 +304,61 @@ class LogFiles:
             return False
         return entry is None or previous is None or verify(entry, previous)
 
-    def unsound_around(self, start: Index, stop: Index) -> tuple[Index, Index] | None:
-        """The first run of invalid entries in or just before [start, stop).
+    def unsound_around(self, start: Index, stop: Index) -> InvalidEntries | None:
+        """The first run of corrupted or unreadable entries in or just before [start, stop).
 
         A corrupted chain value also makes the next entry fail, so the run includes both.
         """
         entries = self._contents.entries
-        first = next(
-            (
-                Index(index)
-                for index in range(max(entries.first_index, start - 1), stop)
-                if not self.is_sound(Index(index))
-            ),
-            None,
-        )
-        if first is None:
+        for first in map(Index, range(max(entries.first_index, start - 1), stop)):
+            try:
+                if self._is_corrupted(first):
+                    break
+            except UnreadableEntry as error:
+                return InvalidEntries(first, self._last_unreadable(first, stop), str(error))
+        else:
             return None
         last = first
-        while first > entries.first_index and not self.is_sound(Index(first - 1)):
-            first = Index(first - 1)
-        while last < entries.last_index and not self.is_sound(Index(last + 1)):
+        with suppress(UnreadableEntry):
+            while first > entries.first_index and self._is_corrupted(Index(first - 1)):
+                first = Index(first - 1)
+        with suppress(UnreadableEntry):
+            while last < entries.last_index and self._is_corrupted(Index(last + 1)):
+                last = Index(last + 1)
+        return InvalidEntries(first, last, None)
+
+    def _is_corrupted(self, index: Index) -> bool:
+        """Whether an entry is invalid, as far as its predecessor can be read. Raises: UnreadableEntry."""
+        try:
+            entry = self.entry(index)
+        except UnreadableEntry:
+            raise
+        except Corrupted:
+            return True
+        try:
+            previous = self._stated_chain(Index(index - 1))
+        except UnreadableEntry:
+            return False
+        except Corrupted:
+            return True
+        return entry is not None and previous is not None and not verify(entry, previous)
+
+    def _last_unreadable(self, first: Index, stop: Index) -> Index:
+        """The end of the run of unreadable entries from `first` on, below `stop`."""
+        last = first
+        while last + 1 < min(stop, first + UNREADABLE_RUN_MAX) and self.is_unreadable(
+            Index(last + 1)
+        ):
             last = Index(last + 1)
-        return first, last
+        return last
+
+    def is_unreadable(self, index: Index) -> bool:
+        """Whether an entry is stored, but reading it fails."""
+        try:
+            self.entry(index)
+        except Corrupted as error:
+            return isinstance(error, UnreadableEntry)
+        return False
 
     # --- Batches ------------------------------------------------------------------------------
 
@@ -319,12 +380,12 @@ class LogFiles:
         ):
             if position >= stop:
                 start = entry_at if position - entry_at <= GAP_BYTES else position
-                span = self._read(file, start, stop := next(stops))
+                span = self.read(file, start, stop := next(stops))
             if index != known:
                 if entry_at >= start:
                     known, log_time = entry_fields(span, entry_at - start)
                 else:
-                    header = self._read(file, entry_at, entry_at + ENTRY_HEADER_BYTES)
+                    header = self.read(file, entry_at, entry_at + ENTRY_HEADER_BYTES)
                     known, log_time = entry_fields(header)
                 if known != index:
                     raise Corrupted(f"segment {file} holds no entry {index} at {entry_at}")

@@ -144,7 +144,9 @@ class LogRecovery:
         segment_bytes: int,
         progress: Progress | None = None,
         keeps_history: bool = False,
+        check_end: Callable[[SegmentWalk], None] | None = None,  # It may raise, to prevent step 8.
     ) -> None:
+        self._check_end = check_end
         self._disk = disk
         self._progress = progress
         self._segments_read = 0
@@ -175,6 +177,8 @@ class LogRecovery:
             walk = SegmentWalk(layout, replay, boot=self._boot, indexes=self)
             walk.run()
             self._check_newest_segment(walk)
+            if self._check_end is not None:
+                self._check_end(walk)
             self._restore_base()
             self._snapshots.scan()
             self._rename_used_spares(walk)

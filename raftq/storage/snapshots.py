@@ -21,7 +21,7 @@ few older ones for replaying history (`old_snapshots.py`).
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
 from struct import Struct
 from typing import Final
@@ -281,6 +281,10 @@ class SnapshotWriter:
         self._store.adopt(self._meta, self._position)
         self._done()
 
+    def reject(self, problem: str) -> None:
+        """Make the snapshot fail, so that `finish` reports this problem."""
+        self._give_up(problem)
+
     def abandon(self) -> None:
         """Cancel the snapshot without calling `done`."""
         self._finished = self.is_abandoned = True
@@ -305,6 +309,8 @@ class SnapshotStore:
         """Ascending by index."""
         self.corrupted: set[Index] = set()
         """Indexes of invalid snapshot files. They stay until two newer ones are durable."""
+        self.suspects: set[Index] = set()
+        """Indexes of snapshots that a peer has rejected or a read has failed on, for the host to verify."""
         self.problems: list[str] = []
         self.closed = False
         self._pinned: set[Index] = set()
@@ -462,13 +468,22 @@ class SnapshotStore:
             try:
                 for data in self.slices(meta.index):
                     yield len(data)
-            except (Corrupted, OSError) as error:
-                if meta in self.good:
-                    self.good.remove(meta)
-                    self.corrupted.add(meta.index)
-                    self._forget_open()
-                    self.problems.append(str(error))
+            except (Corrupted, FileNotFoundError) as error:
+                self.reject(meta.index, str(error))
+            except OSError:
+                self.suspects.add(meta.index)
             yield 0
+
+    def reject(self, index: Index, problem: str) -> bool:
+        """Stop using an invalid snapshot. Returns False if it is no longer in use anyway."""
+        remaining = [meta for meta in self.good if meta.index != index]
+        if len(remaining) == len(self.good):
+            return False
+        self.good = remaining
+        self.corrupted.add(index)
+        self._forget_open()
+        self.problems.append(problem)
+        return True
 
     def read(self) -> tuple[SnapshotMeta, Iterator[bytes]] | None:
         """The newest snapshot and its slices, which are verified as they are read."""
@@ -487,10 +502,21 @@ class SnapshotStore:
         Raises: LookupError if the snapshot is no longer stored; Corrupted, OSError.
         """
         self.meta(index)
+        try:
+            return self._read_chunk(index, position, length)
+        except (Corrupted, OSError):
+            self._forget_open()
+            self.suspects.add(index)
+            raise
+
+    def _read_chunk(self, index: Index, position: int, length: int) -> tuple[bytes, bool]:
         if self._open is None or self._open[0] != index:
             self._forget_open()
             file = self._disk.open(self._path(snapshot_name(index)))
-            self._open = (index, file, read_header(file, self.incarnation)[1])
+            with ExitStack() as on_error:
+                on_error.callback(file.close)
+                self._open = (index, file, read_header(file, self.incarnation)[1])
+                on_error.pop_all()
         _, file, body_at = self._open
         data = file.read(body_at + position, length)
         done = body_at + position + len(data) >= file.size()

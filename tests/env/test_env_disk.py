@@ -263,6 +263,52 @@ def test_prepare_reports_failures_and_leaves_nothing(disk, monkeypatch):
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("number", [errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS, None])
+@pytest.mark.parametrize("written", [True, False])
+def test_prepare_works_without_fallocate(tmp_path, monkeypatch, number, written):
+    def refuse(*_):
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(os, "posix_fallocate", refuse, raising=False)
+    if number is None:
+        monkeypatch.delattr(os, "posix_fallocate")
+    disk = RealDisk(str(tmp_path), sync_method="threads")
+
+    async def main():
+        done = asyncio.get_running_loop().create_future()
+        disk.prepare("spare", 70_000, done.set_result, written=written)
+        assert await done is None
+
+    asyncio.run(main())
+    disk.unlock()
+    assert (tmp_path / "spare").read_bytes() == bytes(70_000)
+
+
+def test_failed_reads_are_repeated_only_on_request_and_for_a_limited_time(tmp_path, monkeypatch):
+    (tmp_path / "a").write_bytes(b"content")
+    disk, real, errors = RealDisk(str(tmp_path), sync_method="threads"), os.pread, []
+
+    def pread(*arguments):
+        if errors:
+            raise OSError(errors.pop(), "Input/output error")
+        return real(*arguments)
+
+    monkeypatch.setattr(os, "pread", pread)
+    with contextlib.closing(disk.open("a")) as file:
+        with disk.retrying_reads(600):
+            errors += [errno.EIO] * 2
+            assert file.read(0, 100) == b"content"
+            with pytest.raises(FileNotFoundError):
+                disk.open("missing")
+        errors.append(errno.EIO)
+        with pytest.raises(OSError, match="Input/output"):
+            file.read(0, 100)
+        errors += [errno.EIO] * 100
+        with disk.retrying_reads(0.01), pytest.raises(OSError, match="Input/output"):
+            file.read(0, 100)
+    disk.unlock()
+
+
 def test_unlock_gives_up_a_long_prepare(disk, monkeypatch):
     syncs, is_syncing = [], threading.Event()
 

@@ -321,14 +321,12 @@ def test_a_snapshot_that_rots_is_replaced_and_removed_only_then(world):
     victim = world.led()
     group = world.group(victim)
     take_snapshot(world, victim)
+    write(world, 1, prefix=b"later")
     path = files(world, victim, "snapshot-")[-1]
     flip(world, victim, path, 300)
     scrub(world, group.nodes[group.replica])
     world.until(lambda: group.maintenance.repair.scrubber.passes == 1, 30)
-    assert group.log.snapshot.index == 0
-    assert path in files(world, victim, "snapshot-")
-    world.propose(world.led(), b"one more", b"x")
-    world.until(lambda: group.log.snapshot.index > 0)
+    world.until(lambda: group.log.snapshot.index == group.applied_index)
     assert path in files(world, victim, "snapshot-")
     take_snapshot(world, victim)
     world.run(0.5)

@@ -48,6 +48,7 @@ class Log:
         self.writers = []
         self.body = b"0123456789"
         self.kept = set()
+        self.suspects = set()
         self.snapshots = self
         self.error = None
 
@@ -153,6 +154,21 @@ def test_a_snapshot_that_cannot_be_read_is_not_sent(transfers, group, error):
     serve(transfers, ready(send=[SnapshotRequest(2, 40, 0)]))
     assert group.raft.sent == []
     assert group.raft.gone == [(2, 40)]
+
+
+def test_a_follower_that_starts_over_waits_longer_each_time_and_holds_up_no_other(transfers, group):
+    now, pauses = 0, []
+    for _ in range(3):
+        serve(transfers, ready(send=[SnapshotRequest(2, 40, 10)]), now)
+        group.raft.sent.clear()
+        serve(transfers, ready(send=[SnapshotRequest(2, 40, 0), SnapshotRequest(3, 40, 0)]), now)
+        assert [to for to, *_ in group.raft.sent] == [3]
+        pauses.append(transfers.deadline - now)
+        now = transfers.deadline
+        transfers.tick(now)
+        assert [to for to, *_ in group.raft.sent] == [3, 2]
+    assert pauses == [250_000, 500_000, 1_000_000]
+    assert group.log.suspects == {40}
 
 
 def test_pieces_become_a_snapshot_once_it_is_durable(transfers, group):

@@ -337,7 +337,7 @@ def test_what_an_older_copy_of_the_metadata_asks_for_is_not_made(world):
     assert node.replicas.run(older)
     assert 1 not in node.host.groups, "an empty directory never runs under an id that was another's"
     assert sorted(node.environment.disk.names("group-1")) == contents
-    again = ReplicaStore(node.context, node)
+    again = ReplicaStore(node.context, node, is_led=lambda _: True, fail=pytest.fail)
     assert again.create(older) is None
     assert again.create(newer)
 
@@ -364,7 +364,7 @@ def test_a_directory_whose_making_was_cut_never_runs_under_the_old_id(world, cou
     with contextlib.suppress(SimulatedCrash):
         node.replicas.create(newer)
     disk.cut = cut
-    again = ReplicaStore(node.context, node)
+    again = ReplicaStore(node.context, node, is_led=lambda _: True, fail=pytest.fail)
     if again._manifest[1].replica == 77:
         assert again.run(older)
         assert 1 not in node.host.groups

@@ -45,10 +45,10 @@ def test_who_reads_on_costs_no_entry_a_second_read(world, monkeypatch):
     """An append names the chain value before it, and that is proved only by the whole entry."""
     world.write_and_sync(20, 10_000)
     log, read = world.log, []
-    plain = LogFiles._read
+    plain = LogFiles.read
     monkeypatch.setattr(
         LogFiles,
-        "_read",
+        "read",
         lambda files, *where: read.append(where[2] - where[1]) or plain(files, *where),
     )
     for index in range(1, 21):

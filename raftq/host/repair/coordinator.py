@@ -20,6 +20,7 @@ from raftq.host.catch_up import CatchUpBudget, CatchUpShare
 from raftq.host.proposals.acks import Propose
 from raftq.host.repair.fetch import RepairFetcher
 from raftq.host.repair.kept import KeptFetcher
+from raftq.host.repair.rereader import Rereader
 from raftq.host.repair.scrubber import Scrubber
 from raftq.host.repair.serve import RepairServer
 from raftq.host.view import ReplicaView
@@ -63,7 +64,8 @@ class RepairCoordinator:
         self.allowance = CatchUpShare(budget)
         """The bandwidth that the core may spend on sending old entries to lagging followers."""
         # Reads old files again in the background, to find damage early.
-        self.scrubber = Scrubber(group, environment.clock.monotonic(), snapshot_soon)
+        self.scrubber = Scrubber(group, environment.clock.monotonic())
+        self._rereader = Rereader(group, group.log.fail)
         self._group = group
         self._core_is_stale = False
         self._is_unrestored = group.log.needs_snapshot
@@ -104,6 +106,7 @@ class RepairCoordinator:
             self.fetcher.deadline,
             self._kept_fetcher.deadline,
             self.scrubber.deadline,
+            self._rereader.deadline,
             self._server.deadline,
             self.allowance.deadline,
         )
@@ -113,6 +116,9 @@ class RepairCoordinator:
 
         Call it before taking a Ready from the core, so that its messages already reflect any new damage.
         """
+        self._rereader.tick(now)
+        if self._group.stopped:
+            return
         self._server.tick(now)
         self.allowance.wake(now)
         is_log_damaged = self.fetcher.tick(now)
@@ -151,6 +157,11 @@ class RepairCoordinator:
             return False
         next_entry_is_gone = self._group.applied_index + 1 < log.first_index
         return self._is_unrestored or next_entry_is_gone
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the state machine and the core agree with the log, so that a snapshot may be taken."""
+        return not (self.needs_snapshot or self._is_unrestored or self._core_is_stale)
 
     def repaired(self, *, renew_core: bool) -> None:
         """Note that the fetcher has repaired the log. `renew_core` tells whether that made the core stale."""

@@ -17,6 +17,8 @@ Rules:
 4. Other settled messages, which only audits want, are given up once one other voter has responded.
    Without that, a replica that was cut off would call itself complete, and as leader truncate messages
    that its peers still have. The wait is free, since a replica that reaches no voter wins no election.
+5. Batches that cannot be read are given up only once a voter has sent all that it has. Otherwise
+   a passing read error would delete the only copy of settled messages that audits still want.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -175,7 +177,7 @@ class KeptFetcher:
         declare_complete()
 
     def _must_wait_for_voters(self, held_for_mirror: str, began_at: Micros) -> bool:
-        """Whether rule 3 or 4 forbids giving up the settled messages yet. It notes why in `lacks`."""
+        """Whether rule 3, 4 or 5 forbids giving up the settled messages yet. It notes why in `lacks`."""
         group = self._group
         # After an operator has forced a new membership on the group, `nodes` may list other replicas too.
         voters = set(filter(group.raft.membership.is_voter, group.nodes))
@@ -183,6 +185,9 @@ class KeptFetcher:
         own_node = group.nodes.get(group.replica)
         other_voters = {voter for voter in voters if group.nodes[voter] != own_node}
         awaited = self._may_have_more & other_voters
+        if awaited == other_voters and group.log.below.lacks_unreadable_batches():
+            self.lacks = group.log.kept.files.read_error
+            return True
         if held_for_mirror and awaited:
             self.lacks = f"waiting for the other replicas, which may have {held_for_mirror}"
             majority_responded = 2 * len(awaited) < len(voters)

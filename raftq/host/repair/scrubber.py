@@ -7,7 +7,7 @@ A pass runs in throttled steps, so that it does not take the disk from clients. 
 within about an hour, at a different time for each group, so that a node's groups do not all read at once.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 
 from raftq.host.view import ReplicaView
@@ -27,9 +27,8 @@ _STEP_PAUSE_MICROS_MIN = 1_000
 class Scrubber:
     """Runs one replica's scrub passes."""
 
-    def __init__(self, group: ReplicaView, now: Micros, snapshot_soon: Callable[[], None]) -> None:
+    def __init__(self, group: ReplicaView, now: Micros) -> None:
         self._group = group
-        self._snapshot_soon = snapshot_soon
         self._pass: Iterator[int] | None = None
         """The pass in progress. Each step yields the bytes that it has read."""
         self._damage_before_pass: tuple[str, ...] = ()
@@ -65,6 +64,8 @@ class Scrubber:
         else:
             self.scrubbed_bytes += size
             pause = size * SECOND // SCRUB_BYTES_PER_SECOND
+            if self._group.log.unreadable.count:
+                pause = SECOND  # A passing read error must not turn the whole log into a hole.
             self.deadline = Micros(now + max(pause, _STEP_PAUSE_MICROS_MIN))
         return False  # The next step waits for the deadline.
 
@@ -78,6 +79,3 @@ class Scrubber:
         ]
         if new_damage:
             _log.error("scrub found damage", group=group.group, found=new_damage)
-        if group.log.lost_snapshot:
-            # The newest snapshot is corrupted. The state machine in memory can supply another.
-            self._snapshot_soon()

@@ -10,6 +10,7 @@ Rules:
    spend on lagging replicas. So a repair does not starve the replication of new entries.
 4. Only a peer's newest request of each kind is kept. It has one in flight at a time, and would drop
    the response to an older one.
+5. A snapshot that a peer requests again after its last chunk is verified, because that peer has rejected it.
 """
 
 from collections.abc import Callable
@@ -58,6 +59,8 @@ class RepairServer:
         self._share = share
         self._requests: dict[tuple[ReplicaId, type], RepairRequest] = {}
         """The waiting requests by their sender and kind, in the order in which they are served."""
+        self._sent_snapshots: dict[ReplicaId, Index] = {}
+        """The snapshot whose last chunk each peer has been sent."""
 
     @property
     def deadline(self) -> Micros:
@@ -126,7 +129,7 @@ class RepairServer:
         size = 0
         searched_to = 0
         # If this is false, the requester knows that a later retry may get it more.
-        is_whole = not group.log.holes
+        is_whole = True
         for start, stop in request.ranges:
             if size >= _BATCHES_RESPONSE_BYTES:
                 break
@@ -139,6 +142,9 @@ class RepairServer:
                 batches += applied
                 size += sum([len(batch.data) for batch in applied])
                 searched_to = applied[-1].base_offset + applied[-1].count if applied else stop
+        # This comes last, because the reads above may have found the damage.
+        if group.log.holes or group.log.below.lacks_unreadable_batches():
+            is_whole = False
         self._send(
             BatchesResponse(
                 sender=group.replica,
@@ -164,11 +170,17 @@ class RepairServer:
         meta = group.log.snapshot
         data = b""
         done = False
+        if not request.position and self._sent_snapshots.pop(request.sender, None) == meta.index:
+            group.log.snapshots.suspects.add(meta.index)
         if request.index in {0, meta.index}:
             with suppress(LookupError, Corrupted, OSError):
                 data, done = group.log.snapshots.read_bytes(
                     meta.index, request.position, SNAPSHOT_CHUNK_BYTES
                 )
+        if done:
+            self._sent_snapshots[request.sender] = meta.index
+        if group.log.snapshots.suspects:
+            group.wake_for_maintenance()
         self._send(
             SnapshotResponse(
                 sender=group.replica,

@@ -2,6 +2,7 @@
 
 snapshotter.py       takes snapshots and digests while the group runs
 transfers.py         reads and writes the chunks of a snapshot that goes to another replica
+checker.py           verifies a snapshot that a peer has rejected, and replaces a bad one
 loader.py            loads a received snapshot
 stepping.py          runs long work in short steps on the event loop
 

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from raftq.host.history import AuditHistory, complement
 from raftq.host.snapshots.truncation import truncation_point
 from raftq.host.view import ReplicaView
-from raftq.ids import NEVER, Index, Micros, Offset, Partition, QueueId
+from raftq.ids import NEVER, NOBODY, Index, Micros, Offset, Partition, QueueId
 from raftq.limits import SECOND
 from raftq.machine import Retaining
 from raftq.observability.logs import logger
@@ -313,6 +313,9 @@ class KeptFileMaintainer:
         from their kept files. The only replica of a group waits for ever, because deleting the file
         would destroy the last trace of them. So does one whose unconfirmed entries repair can still reach
         (`storage/resets.py`): the leader may have counted on this copy when it truncated them.
+
+        Entries that cannot be read are passed only while another replica leads, and therefore has them.
+        The same read error on all nodes must not make each delete its copy.
         """
         log = self._group.log
         if log.unconfirmed.await_repair(through, truncation_point(self._machine)):
@@ -325,6 +328,9 @@ class KeptFileMaintainer:
             return False
         self._awaits_repair_since = min(self._awaits_repair_since, self._now)
         has_no_peers = len(self._group.nodes) == 1
+        may_be_intact = bool(log.unreadable.count or log.opening_error)
+        if may_be_intact and self._group.raft.leader in {NOBODY, self._group.replica}:
+            self._awaits_repair_since = self._now
         return has_no_peers or self._now - self._awaits_repair_since < _REPAIR_WAIT_MICROS
 
     def _next_base(self) -> _NewBase | None:

@@ -26,6 +26,8 @@ class SnapshotLoader:
         self._loaded_index = Index(0)
         self._loaded: LoadedSnapshot | None = None
         """The state of the snapshot at `_loaded_index`, until it is installed or no longer needed."""
+        self._slices: list[bytes] | None = None
+        """Its bytes instead, for a state machine that cannot load ahead. An installation must not need the disk."""
 
     def finish(self, writer: SnapshotWriter) -> None:
         """Load a snapshot whose last chunk has arrived, and then finish its writer."""
@@ -45,13 +47,20 @@ class SnapshotLoader:
         for _ in writer.verify():
             yield
         machine = self._group.machine
-        if writer.problem is None and isinstance(machine, Incremental):
-            # If it cannot be loaded, `restore` meets the same error and the replica is quarantined.
-            with suppress(RaftqError, OSError):
-                loaded = yield from machine.load(writer.slices())
-                self._discard()
+        if writer.problem is not None:
+            return
+        try:
+            # If it cannot be decoded, `restore` meets the same error and the replica is quarantined.
+            with suppress(RaftqError):
+                if isinstance(machine, Incremental):
+                    loaded = yield from machine.load(writer.slices())
+                    self._discard()
+                    self._loaded = loaded
+                else:
+                    self._slices = list(writer.slices())
                 self._loaded_index = writer.index
-                self._loaded = loaded
+        except OSError as error:
+            writer.reject(str(error))  # The peer sends it again.
 
     def restore(self) -> None:
         """Reset the state machine to the newest stored snapshot, if there is one."""
@@ -65,6 +74,9 @@ class SnapshotLoader:
             loaded = self._loaded
             self._loaded = None
             self._stepper.run(loaded.install())
+        elif self._slices is not None and self._loaded_index == meta.index:
+            self._group.machine.restore(iter(self._slices))
+            self._slices = None
         else:  # Nothing was loaded ahead for this snapshot, so the node waits while it is decoded.
             self._group.machine.restore(slices)
 
@@ -74,6 +86,7 @@ class SnapshotLoader:
             self._discard()
 
     def _discard(self) -> None:
+        self._slices = None
         if self._loaded is not None:
             loaded = self._loaded
             self._loaded = None

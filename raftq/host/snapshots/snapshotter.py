@@ -29,7 +29,7 @@ from typing import Final
 from raftq.host.snapshots.stepping import Stepper
 from raftq.host.tuning import Tuning
 from raftq.host.view import ReplicaView
-from raftq.ids import Index
+from raftq.ids import Index, Micros, Term
 from raftq.machine import Costed, Incremental, SelfContained
 from raftq.observability.logs import logger
 from raftq.raft import Entry, SnapshotMeta
@@ -63,6 +63,8 @@ class Snapshotter:
         self._costed = group.machine if isinstance(group.machine, Costed) else None
         self._self_contained = group.machine if isinstance(group.machine, SelfContained) else None
         self._is_wanted = False
+        self._last: tuple[Index, Term, bytes, Micros] | None = None
+        """The index, term, chain value and log time of the last entry that the state reflects."""
         self._slices: Iterator[bytes] | None = None
         self._writer: SnapshotWriter | None = None
         self.failures = 0
@@ -74,6 +76,7 @@ class Snapshotter:
         self._commands_since += commands
         # This runs for every entry, so the remainders are tested here, without a call.
         index = entry.index
+        self._last = (index, entry.term, entry.chain, entry.log_time)
         checkpoint_entries = self._tuning.checkpoint_entries
         snapshot_entries = self._tuning.snapshot_entries
         if index % checkpoint_entries == 0 and self._counts(index // checkpoint_entries):
@@ -90,7 +93,7 @@ class Snapshotter:
             self._cost_since = 0
             self._commands_since = 0
         if self._slices is None and (is_due or self._is_wanted):
-            self._begin(entry)
+            self._begin(*self._last)
 
     def _has_many_commands(self) -> bool:
         """Whether the metadata group needs a snapshot to bound its replay, which delays a node's start."""
@@ -168,10 +171,19 @@ class Snapshotter:
         """Take a snapshot at the next applied entry, to replace a damaged one or to free space."""
         self._is_wanted = True
 
-    def _begin(self, last: Entry) -> None:
+    def take_now(self) -> None:
+        """Take a snapshot of the current state, unless one is being written."""
+        self._is_wanted = True
+        if self._slices is None and self._last is not None:
+            self._begin(*self._last)
+
+    def restored(self, snapshot: SnapshotMeta) -> None:
+        """Note that the state machine has been reset to this snapshot."""
+        self._last = (snapshot.index, snapshot.term, snapshot.chain, snapshot.log_time)
+
+    def _begin(self, index: Index, term: Term, chain: bytes, log_time: Micros) -> None:
         group = self._group
-        membership = group.raft.membership_at(last.index)
-        meta = SnapshotMeta(last.index, last.term, last.chain, last.log_time, membership)
+        meta = SnapshotMeta(index, term, chain, log_time, group.raft.membership_at(index))
         self._is_wanted = False
         try:
             self._slices = group.machine.snapshot()

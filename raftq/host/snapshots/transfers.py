@@ -10,15 +10,20 @@ Rules:
    after its last request. Otherwise newer snapshots could replace it before every slow transfer ends.
 3. One snapshot is received at a time. A first chunk abandons the previous one, whose late chunks and
    callbacks are then ignored.
+4. A follower that goes back to the first chunk may have rejected the snapshot, so the file is verified
+   (`checker.py`). It gets that chunk only after a pause, which grows: its own disk may be what fails.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
 
+from raftq.backoff import Backoff
 from raftq.errors import Corrupted
 from raftq.host.catch_up import CatchUpShare
 from raftq.host.view import ReplicaView
 from raftq.ids import NEVER, Index, Micros, ReplicaId
-from raftq.limits import SNAPSHOT_CHUNK_BYTES, SNAPSHOT_KEPT_MICROS
+from raftq.limits import SECOND, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_KEPT_MICROS
 from raftq.observability.logs import logger
 from raftq.raft import Ready, SnapshotMeta
 from raftq.raft.membership import decode
@@ -27,6 +32,19 @@ from raftq.raft.ready import SnapshotRequest
 from raftq.storage.snapshots import SnapshotWriter
 
 _log = logger("raftq.host")
+
+_BACKOFF_MICROS: Final = Backoff(first=SECOND // 4, limit=10 * SECOND)
+
+
+@dataclass(slots=True)
+class _OutgoingTransfer:
+    """The sending of one snapshot to one follower."""
+
+    index: Index
+    position: int = 0
+    """The position that the follower has requested last."""
+    failures: int = 0
+    paused_until: int = 0
 
 
 class SnapshotTransfers:
@@ -40,6 +58,8 @@ class SnapshotTransfers:
         self._share = share
         self._requests: dict[ReplicaId, SnapshotRequest] = {}
         """The newest unserved request for each follower."""
+        self._outgoing: dict[ReplicaId, _OutgoingTransfer] = {}
+        self._now = Micros(0)
         self._pinned_until: dict[Index, Micros] = {}
         self._writer: SnapshotWriter | None = None
         self._receiving_index = Index(0)
@@ -47,11 +67,16 @@ class SnapshotTransfers:
 
     @property
     def deadline(self) -> Micros:
-        return min(self._share.deadline, min(self._pinned_until.values(), default=NEVER))
+        pauses = [self._outgoing[follower].paused_until for follower in self._requests]
+        resumes_at = min([Micros(until) for until in pauses if until > self._now], default=NEVER)
+        unpins_at = min(self._pinned_until.values(), default=NEVER)
+        return min(self._share.deadline, resumes_at, unpins_at)
 
     def serve(self, ready: Ready, now: Micros) -> None:
         """Carry out a Ready's snapshot work."""
+        self._now = now
         for request in ready.snapshot_send:
+            self._note_request(request)
             self._requests[request.to] = request
             self._pin(request.index, now)
         self._send_chunks()
@@ -60,6 +85,7 @@ class SnapshotTransfers:
 
     def tick(self, now: Micros) -> None:
         """Send throttled chunks, and stop retaining snapshots that are no longer requested."""
+        self._now = now
         if self._share.wake(now):
             self._send_chunks()
         expired = [index for index, until in self._pinned_until.items() if until <= now]
@@ -88,10 +114,34 @@ class SnapshotTransfers:
         self._pinned_until[index] = Micros(now + SNAPSHOT_KEPT_MICROS)
         self._group.log.snapshots.pin(index)
 
+    def _note_request(self, request: SnapshotRequest) -> None:
+        transfer = self._outgoing.get(request.to)
+        if transfer is None or transfer.index != request.index:
+            transfer = self._outgoing[request.to] = _OutgoingTransfer(request.index)
+        if transfer.position and not request.position:
+            group = self._group
+            _log.warning(
+                "follower starts a snapshot over, verifying it",
+                group=group.group,
+                peer=group.nodes.get(request.to),
+                index=request.index,
+            )
+            group.log.snapshots.suspects.add(request.index)
+            self._pause(transfer)
+        transfer.position = request.position
+
+    def _pause(self, transfer: _OutgoingTransfer) -> None:
+        transfer.paused_until = self._now + _BACKOFF_MICROS.pause(transfer.failures)
+        transfer.failures += 1
+        self._group.wake_for_maintenance()
+
     def _send_chunks(self) -> None:
-        while self._requests and self._share.may_spend():
-            longest_waiting = next(iter(self._requests))
-            sent_bytes = self._send(self._requests.pop(longest_waiting))
+        for follower in list(self._requests):  # The longest waiting comes first.
+            if self._outgoing[follower].paused_until > self._now:
+                continue
+            if not self._share.may_spend():
+                return
+            sent_bytes = self._send(self._requests.pop(follower))
             self._share.spent(sent_bytes)
 
     def _send(self, request: SnapshotRequest) -> int:
@@ -105,6 +155,7 @@ class SnapshotTransfers:
         except (LookupError, Corrupted, OSError) as error:
             _log.warning("snapshot cannot be sent", group=group.group, reason=str(error))
             group.raft.snapshot_gone(request.to, request.index)
+            self._pause(self._outgoing[request.to])
             return 0
         group.raft.snapshot_chunk(request.to, meta, request.position, data, is_last)
         return len(data)

@@ -49,6 +49,8 @@ class MasterKeys:
             if FILE in disk.names("") and (stored := small_file.load(disk, FILE)):
                 self._keys = cbor.decode(stored)
         except (Corrupted, OSError) as error:
+            if isinstance(error, OSError) and len(context.host.identity.members) == 1:
+                raise  # No peer has the keys, and the next new one would overwrite them.
             _log.warning("cannot read the master keys; asking other nodes", error=str(error))
 
     def __contains__(self, fingerprint: str) -> bool:

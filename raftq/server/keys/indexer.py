@@ -235,7 +235,8 @@ class KeyIndexer:
     def of(self, group: Group) -> ReplicaIndexes:
         """Return a replica's indexes. The first call lists their files. Raises: OSError."""
         if group not in self._replicas:
-            files = RunFiles(self._context.environment.disk, group_directory(group.group))
+            environment = self._context.environment
+            files = RunFiles(environment.disk, environment.clock, group_directory(group.group))
             self._replicas[group] = ReplicaIndexes(group, files)
         return self._replicas[group]
 

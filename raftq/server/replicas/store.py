@@ -26,6 +26,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 
 from raftq.errors import ClusterMismatch
 from raftq.host import GroupObserver, Identity
@@ -54,9 +55,12 @@ from raftq.server.replicas import manifest, recover, rejoin
 from raftq.server.replicas.appending import append_entry, in_entries
 from raftq.server.replicas.inspection import Inspection
 from raftq.server.replicas.manifest import AMNESIAC, NOTHING, ManifestEntry, amnesia_path
+from raftq.server.replicas.opening import LogOpener, open_guarded
 from raftq.server.replicas.progress import recovery_progress
 from raftq.storage import small_file
 from raftq.storage.group_log import GroupLog, Sizes
+from raftq.storage.read_guard import ReadGuard
+from raftq.storage.reading import UnreadableEntry
 
 _log = logger("raftq.server")
 
@@ -67,8 +71,16 @@ _DELETE_FILES_MAX = 32
 class ReplicaStore:
     """The replicas on this node's disk."""
 
-    def __init__(self, context: NodeContext, observer: GroupObserver[Effect | Changed]) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        observer: GroupObserver[Effect | Changed],
+        *,
+        is_led: Callable[[GroupId], bool],  # Whether another node leads the group.
+        fail: Callable[[OSError], None],  # Stops the node.
+    ) -> None:
         self._context = context
+        self._opener = LogOpener(context, is_led=is_led, fail=fail)
         self._observer = observer
         self.lost: set[GroupId] = set()
         """Groups whose replica was created here, and is gone."""
@@ -119,10 +131,15 @@ class ReplicaStore:
         return sizes
 
     def _open(self, group: GroupId) -> GroupLog:
+        """Open a log, unless any read fails. Raises: OSError."""
+        with ReadGuard(self._context.environment.disk, is_tolerant=False) as guard:
+            return self._recover_log(group, guard)
+
+    def _recover_log(self, group: GroupId, guard: ReadGuard) -> GroupLog:
         environment, identity = self._context.environment, self._context.host.identity
         own = self._manifest.get(group, NOTHING).incarnation
         return GroupLog.open(
-            environment.disk,
+            guard.disk,
             environment.clock,
             group_directory(group),
             incarnation=own or identity.incarnation,
@@ -130,6 +147,7 @@ class ReplicaStore:
             sizes=self._sizes(group),
             progress=recovery_progress(environment.clock, group),
             keeps_history=group != METADATA_GROUP,
+            check_end=guard.check_end,
         )
 
     def _run(
@@ -188,13 +206,15 @@ class ReplicaStore:
         machine = MetadataMachine(identity.first_cluster, identity.first_members())
         self._context.metadata.attach(machine)
         replica = identity.metadata_replica()
-        self._run(
-            METADATA_GROUP,
-            replica,
-            identity.metadata_replicas(),
-            machine,
-            self._open(METADATA_GROUP),
+        nodes = identity.metadata_replicas()
+        # A starting node's disk has repeated any failed read for a while already.
+        log = open_guarded(
+            self._context.environment.disk,
+            partial(self._recover_log, METADATA_GROUP),
+            is_tolerant=True,
+            has_peers=len(nodes) > 1,
         )
+        self._run(METADATA_GROUP, replica, nodes, machine, log)
 
     # --- Queue groups -------------------------------------------------------------------------
 
@@ -280,6 +300,7 @@ class ReplicaStore:
                 return
 
     def _forget_problems(self, group: GroupId) -> None:
+        self._opener.forget(group)
         self.lost.discard(group)
         self.void.pop(group, None)
 
@@ -392,7 +413,20 @@ class ReplicaStore:
         if not self.exists(group) or work.replica != entry:
             self._note_lost(group)
             return False
-        self._run(group, work.replica, work.nodes, QueueMachine(), self._open(group))
+        peers = [node for node in work.nodes.values() if node != self._context.config.name]
+        log = self._opener.open(group, partial(self._recover_log, group), peers)
+        if log is None:
+            if not self._opener.should_replace(group):
+                return True
+            self._note_lost(group)
+            return False
+        try:
+            self._run(group, work.replica, work.nodes, QueueMachine(), log)
+        except (OSError, UnreadableEntry) as error:
+            with suppress(OSError):
+                log.close()
+            raise OSError(f"group {group} cannot be started: {error}") from error
+        self.lost.discard(group)
         return True
 
     def is_fresh(self, work: ReplicaWork) -> bool:
@@ -416,8 +450,8 @@ class ReplicaStore:
                     self._run(work.group, work.replica, work.nodes, QueueMachine(), log)
                     self._fresh.discard(work.replica)
                     opened.popleft()
-            except OSError as failure:
-                error = failure
+            except (OSError, UnreadableEntry) as failure:
+                error = failure if isinstance(failure, OSError) else OSError(str(failure))
             for _, log in opened:
                 with suppress(OSError):
                     log.close()

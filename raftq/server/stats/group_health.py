@@ -39,6 +39,7 @@ class GroupHealth:
         self._calls = calls
         self._leaderless: dict[GroupId, Micros] = {}
         self._dead: dict[GroupId, Quorum] = {}
+        self._led_elsewhere: frozenset[GroupId] = frozenset()
         self._responding: frozenset[str] = frozenset()
         self._is_querying = False
         self._query_at = Micros(0)
@@ -49,6 +50,10 @@ class GroupHealth:
         """The voters of the group, if it is dead."""
         found = self._dead.get(group)
         return found if found is not None and self._router.leaders.of(group) is None else None
+
+    def is_led_elsewhere(self, group: GroupId) -> bool:
+        """Whether the latest query has found a leader for a group that has none known here."""
+        return group in self._led_elsewhere
 
     def dead_groups(self) -> list[Quorum]:
         return [found for group in self._dead if (found := self.dead(group))]
@@ -67,6 +72,7 @@ class GroupHealth:
         # A node that reaches no metadata leader may be the one that is cut off.
         if not overdue or self._router.leaders.of(METADATA_GROUP) is None:
             self._dead = {}
+            self._led_elsewhere = frozenset()
             return
         self._dead = {group: found for group, found in self._dead.items() if group in overdue}
         situation = (overdue, self._context.host.links.up())
@@ -98,10 +104,13 @@ class GroupHealth:
         self._is_querying = False
         now, timing = self._context.now(), self._context.config.tuning.timing
         delays, dead = self._context.host.delays, {}
+        led = []
         for group in self._without_leader():
             if group.group not in overdue:
                 continue
             found = report.quorum(group)
+            if found.has_leader:
+                led.append(group.group)
             waited = now - self._leaderless.get(group.group, now)
             is_stalled = waited >= STALLED_ELECTIONS * (
                 timing.election_max + delays.commit_micros(group.nodes.values())
@@ -112,6 +121,7 @@ class GroupHealth:
                 if group.group not in self._dead:
                     _log.warning("group is dead", group=group.group, reason=found.explain())
         self._dead, self._responding = dead, report.nodes
+        self._led_elsewhere = frozenset(led)
 
     async def unusable(self) -> list[Quorum]:
         """The groups that could not open a partition now, even if they have only just failed.

@@ -16,7 +16,7 @@ Rules:
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from itertools import accumulate, compress, repeat
 from operator import attrgetter, ne
 from typing import Final, NamedTuple
@@ -37,7 +37,7 @@ from raftq.storage.kept.format import (
     file_name,
 )
 from raftq.storage.offline import OpenFile
-from raftq.storage.reading import StoredBatch
+from raftq.storage.reading import StoredBatch, is_read_error
 
 _CACHED_TABLES: Final = 8
 _UNKNOWN_CHECKSUM: Final = 0
@@ -142,6 +142,10 @@ class KeptFiles:
         """The listed files that cannot be read: the checksum of each, by its number."""
         self.excluded: dict[KeptPiece, Sequence[int] | None] = {}
         """The first offsets of each piece's corrupted batches. None excludes the whole piece."""
+        self.unreadable_files: set[int] = set()
+        self.unreadable_pieces: dict[KeptPiece, None] = {}
+        """These two have what a read error, and not corruption, has made missing or excluded."""
+        self.read_error = ""
         self.problems: list[str] = []
         """The damage that was found while opening."""
         self.manifest: KeptManifest | None = None
@@ -167,10 +171,14 @@ class KeptFiles:
 
     def read_rows(self, number: int, checksum: int) -> KeptFile:
         """Read a file's rows, and compare its checksum with the manifest's. Raises: Corrupted."""
+        self.unreadable_files.discard(number)
         try:
             with closing(self._open_file(file_name(number))) as file:
                 kept_file = formats.read_rows(file, number)
         except (Corrupted, OSError) as error:
+            if is_read_error(error):
+                self.unreadable_files.add(number)
+                self.read_error = f"{file_name(number)} cannot be read: {error}"
             raise Corrupted(f"{file_name(number)} is lost: {error}") from error
         if checksum not in {_UNKNOWN_CHECKSUM, kept_file.checksum}:
             raise Corrupted(f"{file_name(number)} is not the file that the manifest lists")
@@ -225,7 +233,13 @@ class KeptFiles:
     def include(self, piece: KeptPiece) -> None:
         """Forget what was excluded from a piece, and its cached table."""
         self.excluded.pop(piece, None)
+        self.unreadable_pieces.pop(piece, None)
         self._tables.pop(piece, None)
+
+    def count_unreadable(self) -> int:
+        """The number of missing files and excluded pieces that may be intact."""
+        files = self.unreadable_files.intersection(self.missing)
+        return len(files) + sum(piece in self.excluded for piece in self.unreadable_pieces)
 
     def verify(self, piece: KeptPiece) -> DamagedBatches | None:
         """Read a piece from disk again, and return any damage that is not excluded yet."""
@@ -241,10 +255,15 @@ class KeptFiles:
     # --- Reading. Every method that needs a table may raise DamagedBatches. -----------------------
 
     def _read_bytes(self, piece: KeptPiece, position: int, length: int) -> bytes:
-        """An I/O error returns no bytes, which fail their checksum and so count as corruption."""
-        with suppress(OSError), closing(self._open_file(file_name(piece.file))) as file:
-            return file.read(position, length)
-        return b""
+        """An I/O error returns no bytes, which fail their checksum and so start a repair."""
+        try:
+            with closing(self._open_file(file_name(piece.file))) as file:
+                return file.read(position, length)
+        except OSError as error:
+            if is_read_error(error):
+                self.unreadable_pieces[piece] = None
+                self.read_error = f"{file_name(piece.file)} cannot be read: {error}"
+            return b""
 
     def table(self, piece: KeptPiece) -> PieceTable:
         """A piece's table, without the excluded batches."""

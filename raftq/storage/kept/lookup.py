@@ -232,6 +232,20 @@ class KeptLookup:
             start = gaps.resume_at
             yield gaps.ranges
 
+    def lacks_unreadable_batches(self) -> bool:
+        """Whether a repair is running, and has yet to replace batches that could not be read."""
+        files = self._files
+        if self._store.is_complete:
+            return False
+        if not files.unreadable_files.isdisjoint(files.missing):
+            return True
+        for piece in list(files.unreadable_pieces):
+            steps = self.gaps_within(piece.key, piece.start, piece.stop)
+            absent = sum(stop - start for gaps in steps for start, stop in gaps)
+            if piece.stop - piece.start - absent < piece.messages:
+                return True
+        return False
+
     def scrub(self) -> Iterator[int]:
         """Record a loss if a needed batch is missing. Each step yields a nominal cost in bytes."""
         machine = self._store.machine

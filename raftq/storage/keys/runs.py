@@ -20,7 +20,7 @@ Rules:
 import re
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import compress, islice
 from struct import Struct, unpack
@@ -28,10 +28,14 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
-from raftq.env import Disk, File
-from raftq.ids import Partition, QueueId
+from raftq.env import Clock, Disk, File
+from raftq.ids import Micros, Partition, QueueId
+from raftq.limits import READ_RETRY_MICROS, SECOND
 from raftq.storage.kept.format import PlacementKey
 from raftq.storage.small_file import TEMPORARY
+
+_ERRORS_FORGOTTEN_MICROS: Final = 600 * SECOND
+"""After this time, a read error counts as a new one."""
 
 ROW: Final = Struct(">QQ")
 PAGE_ROWS: Final = 255
@@ -126,8 +130,9 @@ class DamagedRun(Exception):
 class _OpenRun:
     """Reads the pages of a run from its file, or from memory if it could not be written."""
 
-    def __init__(self, run: KeyRun, source: File | bytes) -> None:
+    def __init__(self, run: KeyRun, source: File | bytes, failed: Callable[[KeyRun], None]) -> None:
         self._run = run
+        self._failed = failed
         self._source = source
 
     def close(self) -> None:
@@ -142,8 +147,9 @@ class _OpenRun:
             return source[position : position + PAGE_BYTES][:-_CHECKSUM_BYTES]
         try:
             data = source.read(position, PAGE_BYTES)
-        except OSError as error:
-            raise DamagedRun(self._run) from error
+        except OSError:
+            self._failed(self._run)
+            raise
         rows = data[:-_CHECKSUM_BYTES]
         if data[-_CHECKSUM_BYTES:] != self._run.page_checksum(number, rows):
             raise DamagedRun(self._run)
@@ -190,8 +196,10 @@ class RunFiles:
     No file stays open between reads, so many partitions cannot use up the node's file descriptors.
     """
 
-    def __init__(self, disk: Disk, directory: str) -> None:
+    def __init__(self, disk: Disk, clock: Clock, directory: str) -> None:
         self.disk = disk
+        self._clock = clock
+        self._failing_since: dict[KeyRun, Micros] = {}
         self._directory = directory
         self._unwritten: dict[KeyRun, bytes] = {}
         """The runs that could not be written. They are read from here, so a full disk stops no lookup."""
@@ -215,6 +223,7 @@ class RunFiles:
 
     def remove(self, run: KeyRun) -> None:
         self._unwritten.pop(run, None)
+        self._failing_since.pop(run, None)
         self._discard(self.path(run))
 
     def remove_temporary(self, run: KeyRun) -> None:
@@ -227,11 +236,20 @@ class RunFiles:
 
     def _open(self, run: KeyRun) -> "closing[_OpenRun]":
         if run in self._unwritten:
-            return closing(_OpenRun(run, self._unwritten[run]))
+            return closing(_OpenRun(run, self._unwritten[run], self._read_failed))
         try:
-            return closing(_OpenRun(run, self.disk.open(self.path(run))))
+            return closing(_OpenRun(run, self.disk.open(self.path(run)), self._read_failed))
         except FileNotFoundError as error:
             raise DamagedRun(run) from error
+
+    def _read_failed(self, run: KeyRun) -> None:
+        """Raise DamagedRun if reads of this run have failed for a while. A passing error is not worth a rebuild."""
+        now = self._clock.monotonic()
+        failing_micros = now - self._failing_since.setdefault(run, now)
+        if failing_micros > _ERRORS_FORGOTTEN_MICROS:
+            self._failing_since[run] = now
+        elif failing_micros >= READ_RETRY_MICROS:
+            raise DamagedRun(run)
 
     def _read_pages(self, run: KeyRun, first: int, count: int = 1) -> bytes:
         """The rows of up to `count` pages."""
