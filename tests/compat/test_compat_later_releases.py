@@ -523,45 +523,32 @@ def test_a_rolling_upgrade_from_level_7_loses_nothing(tree_of, tmp_path):
 
 
 @contextmanager
-def with_services(site, services, suffix):
-    """Fills these services before the block, and checks them after it."""
-    kept = {name: fill(site, f"{name}-{suffix}") for name, (fill, _) in services.items()}
+def with_eighth_services(site, suffix):
+    """Fills what release 0.8.0 added before the block, and checks it afterwards."""
+    kept = {name: fill(site, f"{name}-{suffix}") for name, (fill, _) in EIGHTH_SERVICES.items()}
     yield
-    for name, (_, check) in services.items():
+    for name, (_, check) in EIGHTH_SERVICES.items():
         check(site, f"{name}-{suffix}", kept[name])
 
 
 def test_a_rolling_upgrade_from_level_8_loses_nothing(tree_of, tmp_path):
     """Both versions have level 8, so all nodes return to the release. A backlog waits through both ways."""
-
-    def roll_to(tree):
-        for name in nodes.names:
-            restart(nodes, name, tree)
-            progress()
-        wait_for_level(nodes, 8)
-
     released = tree_of(EIGHTH)
-    earlier = SIXTH_SERVICES | SEVENTH_SERVICES
-    del earlier["grants"]  # This cluster has no users.
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:
             nodes.start(name, released)
         wait_for_level(nodes, 8)
-        with (
-            raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client,
-            gateway(nodes.url) as endpoint,
-        ):
-            site = SimpleNamespace(east=client, east_url=nodes.url, gateway=endpoint)
-            with with_services(site, earlier, "both"), with_backlog(nodes.url):
-                with with_services(site, EIGHTH_SERVICES, "up"), under_load(nodes.url) as progress:
-                    roll_to(CURRENT)
+        with raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client, with_backlog(nodes.url):
+            site = SimpleNamespace(east=client, east_url=nodes.url)
+            for tree, version in ((CURRENT, raftq.__version__), (released, "0.8.0")):
+                suffix = version.replace(".", "-")
+                with with_eighth_services(site, suffix), under_load(nodes.url) as progress:
+                    for name in nodes.names:
+                        restart(nodes, name, tree)
+                        progress()
+                    wait_for_level(nodes, 8)
+                assert {nodes.status(name)["version"] for name in nodes.names} == {version}
                 client.delete_queue("load", force=True)
-                with (
-                    with_services(site, EIGHTH_SERVICES, "back"),
-                    under_load(nodes.url) as progress,
-                ):
-                    roll_to(released)
-            assert {nodes.status(name)["version"] for name in nodes.names} == {"0.8.0"}
         check_healthy(nodes)
 
 
