@@ -14,7 +14,7 @@ Rules
 2. The patches are made durable first, then the file that records what was deleted (`horizon.py`), and then
    the segment is deleted. A crash in between leaves an extra file, which `sweep` deletes.
 3. The active segment and the one before it are kept, so that term and vote come from writes known to
-   be synced.
+   be synced. A reset's segment may go as soon as a later one has such a write (`resets.py`).
 4. A file with a hole (lost entries) is not packed, and no file that could fill a hole is deleted. All others
    are, because a replica may need their space to fill the hole.
 5. A pass is a generator. It yields the bytes read or examined in each step, and 0 while it waits
@@ -208,6 +208,8 @@ class Compaction:
             return False
         base = self._base_at(through, chain)
         first_kept = self._first_kept_segment(Index(through + 1))
+        if self._would_expose_replaced(through, first_kept):
+            return False
         horizon = self._horizon().with_base(base)
         if first_kept:
             before = max((s for s in self._sequences() if s < first_kept), default=0)
@@ -224,6 +226,19 @@ class Compaction:
 
         self._save(horizon, saved)
         return True
+
+    def _would_expose_replaced(self, through: Index, first_kept: int) -> bool:
+        """Whether a truncation must wait a moment, until it can delete the segment of a reset that it passes.
+
+        Version 0.8.0 ignores a reset below the base, and would read a deposed leader's entries beyond it.
+        """
+        entries = self._contents.entries
+        for reset in self._contents.keeping_resets:
+            if reset.index <= through < reset.old_end and first_kept <= reset.segment:
+                indexes = entries.indexes_of(reset.segment)
+                if indexes is not None and indexes[1] <= through:
+                    return True
+        return False
 
     def _base_at(self, through: Index, chain: bytes) -> SnapshotMeta:
         contents = self._contents
@@ -249,7 +264,10 @@ class Compaction:
         unconfirmed = [
             location.segment for index, location in contents.unconfirmed().items() if index >= first
         ]
-        segment = min(contents.entries.order(first)[0], sealed[-1], *unconfirmed)
+        always_kept = sealed[-1]  # Rule 3.
+        if any(reset.index < first for reset in contents.keeping_resets):
+            always_kept = max(always_kept, self._writing.marked_segment)
+        segment = min(contents.entries.order(first)[0], always_kept, *unconfirmed)
         if segment not in contents.gone:
             return segment
         # The entries are in patches, so nothing is needed from before the segments that those replace.
@@ -505,11 +523,10 @@ class Compaction:
         if header is None:
             return
         added = Packed(file.number, *header, file.first, file.last)
-        resets = contents.resets
 
         def saved() -> None:
-            if contents.resets != resets:
-                return  # The log was reset to a snapshot meanwhile.
+            if contents.entries.indexes_of(file.number) is None:
+                return  # A snapshot has begun a new log meanwhile.
             contents.pack(file.number, file.first, file.last)
             self.sweep()
 

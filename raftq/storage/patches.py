@@ -60,6 +60,9 @@ class PatchStore:
         self._indexed_bytes_min = indexed_bytes_min  # A smaller patch gets no index file.
         self._numbers = PATCH
         self._serial = 0
+        self._waiting: dict[str, Hole] = {}
+        """The stored patches that would fill part of a hole, if the log could prove them. The last comes first."""
+        self._listed_at_resets = 0
         self.closed = False
         self.repaired_entries = 0
         """Lost entries restored since the log was opened."""
@@ -75,21 +78,34 @@ class PatchStore:
                 self._load(name, trusts_index=name not in overlapping)
             except (Corrupted, OSError) as error:
                 problems.append(str(error))
+        self._list_waiting(stored)
         return problems
 
     def _load_preceding(self, added: Patch) -> None:
         """Use the stored patches that could not be proved until `added` filled the entries after them."""
         entries = self._contents.entries
+        if self._listed_at_resets != self._contents.resets:
+            self._list_waiting(self._stored())  # A reset may have set patches aside.
         proved_from = added.first
-        if not entries.is_lost(Index(proved_from - 1)):
-            return
-        for name, stored in self._stored().items():
+        overlapping = _overlapping(self._waiting)
+        for name, stored in list(self._waiting.items()):
             reaches_hole = stored.first < proved_from <= stored.last + 1
             if reaches_hole and entries.is_lost(Index(proved_from - 1)):
+                del self._waiting[name]
                 with suppress(Corrupted, OSError):  # Its entries are fetched instead.
-                    self._load(name, trusts_index=False)
+                    is_alone = name not in overlapping and stored.last < added.first
+                    self._load(name, trusts_index=is_alone)
                 if not entries.is_lost(stored.first):
                     proved_from = stored.first
+
+    def _list_waiting(self, stored: dict[str, Hole]) -> None:
+        holes = self._contents.entries.holes
+        self._listed_at_resets = self._contents.resets
+        self._waiting = {
+            name: indexes
+            for name, indexes in stored.items()
+            if any(hole.first <= indexes.last and indexes.first <= hole.last for hole in holes)
+        }
 
     def _stored(self) -> dict[str, Hole]:
         """The patch files and their ranges.

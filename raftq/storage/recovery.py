@@ -225,17 +225,19 @@ class LogRecovery:
             contents.start_at(self._horizon.rewound(oldest))
 
     def _undo_useless_rewind(self) -> None:
-        """Return to the stored horizon if the log has no committed entry below its base."""
+        """Return to the stored horizon unless a reset has kept committed entries below its base.
+
+        Without a reset record, nothing tells which of those entries a snapshot has replaced.
+        """
         contents, stored = self._replay.contents, self._horizon
-        if stored is None or contents.horizon is stored or contents.base.index > stored.base.index:
+        if stored is None or contents.horizon is stored:
             return
         entries = contents.entries
-        if (
-            entries.location(entries.first_index) is None
-            and stored.base.index <= entries.last_index
-        ):
+        if contents.keeping_resets and entries.location(entries.first_index) is not None:
+            return
+        contents.horizon = stored
+        if contents.base.index <= stored.base.index <= entries.last_index:
             contents.drop_through(stored.base)
-            contents.horizon = stored
 
     def _check_newest_segment(self, walk: SegmentWalk) -> None:
         """Detect a missing newest segment: an index file proves that a later segment existed."""
@@ -292,10 +294,23 @@ class LogRecovery:
             incarnation=self._incarnation,
             stop=segment.stop,
         )
-        reset = None if sealed is None else sealed.voided.reset
-        if reset is not None and self._replay.contents.may_keep_before(reset.index):
-            return None  # The index lacks the segment's entries before the reset.
-        return sealed
+        return sealed if sealed is not None and self._lists_all(segment, sealed) else None
+
+    def _lists_all(self, segment: LiveSegment, sealed: SealedIndex) -> bool:
+        """Whether an index has all entries that the log needs from its segment.
+
+        It omits those before a reset, and those that were truncated when it was written.
+        """
+        assert segment.header is not None
+        contents, voided = self._replay.contents, sealed.voided
+        first_written = segment.header.last_index + 1
+        if voided.reset is not None:
+            if contents.may_keep_before(voided.reset.index):
+                return False
+            first_written = voided.reset.index + 1
+        elif voided.truncate_from:
+            first_written = min(first_written, voided.truncate_from)
+        return sealed.entries.first_index <= max(first_written, contents.base.index + 1)
 
     def rebuild(self, segment: LiveSegment, last: UnitHeader) -> None:
         """Write a segment's missing or invalid index file."""

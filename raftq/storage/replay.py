@@ -86,12 +86,14 @@ class LogContents:
         return index > self.base.index and (self.keeps_history or is_named)
 
     def reset(self, meta: SnapshotMeta, place: ResetPlace | None = None) -> None:
-        """Continue the log after a snapshot. A reset at or below the horizon's base is ignored.
+        """Continue the log after a snapshot.
 
         Without a `place`, it begins a new log.
         """
         horizon = self.horizon
         if horizon is not None and meta.index <= horizon.base.index:
+            # The log has been truncated past this reset. Any entries so far are those that it replaced.
+            self.truncate(self.entries.first_index)
             return
         has_entries = self.entries.last_index > self.base.index
         # A snapshot at or below the commit index replaces the log only if it is of another history.
@@ -109,7 +111,8 @@ class LogContents:
         committed = max(self.base.index, min(place.commit_index, entries.last_index))
         first_skipped = Index(committed + 1)
         oldest_segment, _position = entries.order(max(committed, entries.first_index))
-        unconfirmed = entries.in_segments(first_skipped, min(entries.last_index, meta.index))
+        old_end = entries.last_index
+        unconfirmed = entries.in_segments(first_skipped, min(old_end, meta.index))
         self.truncate(first_skipped)
         entries.skip_to(meta.index, place.segment, place.position)
         if committed == place.commit_index:
@@ -120,6 +123,7 @@ class LogContents:
             KeepingReset(
                 first_skipped=first_skipped,
                 index=meta.index,
+                old_end=old_end,
                 oldest_segment=oldest_segment,
                 segment=place.segment,
                 unconfirmed=unconfirmed,
@@ -302,6 +306,8 @@ class UnitReplay:
         """Skip segments that compaction has replaced by patches. The next header, `following`, gives the log end."""
         contents = self.contents
         if not packed.is_empty:
+            if packed.first > self._last_index + 1:
+                self.gap()  # They had a reset, which may have replaced the uncommitted entries.
             contents.truncate(packed.first)
         contents.truncate(Index(following.last_index + 1))
         if following.last_index > self._last_index:

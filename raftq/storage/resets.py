@@ -34,6 +34,8 @@ class KeepingReset:
     """The entry after the last committed one."""
     index: Index
     """The snapshot's index, and so the last skipped entry."""
+    old_end: Index
+    """The log's last entry before the reset. A deposed leader's may be beyond the snapshot."""
     oldest_segment: int
     """The first segment that rule 3 protects."""
     segment: int

@@ -5,6 +5,7 @@ they end in the value of the hash chain from which the log continues.
 """
 
 from collections.abc import Iterator
+from typing import Final
 
 from raftq.errors import Corrupted
 from raftq.ids import Index
@@ -14,6 +15,9 @@ from raftq.storage.patch import Patch
 from raftq.storage.reading import LogFiles
 from raftq.storage.replay import LogContents
 
+READ_ATTEMPTS: Final = 12
+"""A read error may pass, and the entry may be one of two copies. Repair's pauses spread these over minutes."""
+
 
 class UnconfirmedEntries:
     """The unconfirmed entries of one log."""
@@ -21,6 +25,8 @@ class UnconfirmedEntries:
     def __init__(self, contents: LogContents, files: LogFiles) -> None:
         self._contents = contents
         self._files = files
+        self._failed_reads = 0
+        self._has_read_failed = False
 
     def readable(self) -> Iterator[Entry]:
         """Yield those that are still missing in the log, unverified."""
@@ -29,9 +35,21 @@ class UnconfirmedEntries:
                 yield entry
 
     def ending_at(self, last: Index, max_bytes: int) -> Patch | None:
-        """A chain of about `max_bytes` that ends with the unconfirmed entry `last`; None if there is none."""
+        """A chain of about `max_bytes` that ends with the unconfirmed entry `last`; None if there is none.
+
+        An entry that cannot be verified is given up. Otherwise `await_repair` would hold up truncation for ever.
+        """
         if not any(last in reset.unconfirmed for reset in self._contents.keeping_resets):
             return None
+        self._has_read_failed = False
+        chunk = self._read_back_from(last, max_bytes)
+        is_unreadable = chunk is None and self._has_read_failed
+        self._failed_reads = self._failed_reads + 1 if is_unreadable else 0
+        if chunk is None and not 0 < self._failed_reads < READ_ATTEMPTS:
+            self.discard(last)
+        return chunk
+
+    def _read_back_from(self, last: Index, max_bytes: int) -> Patch | None:
         locations = self._contents.unconfirmed()
         found: list[Entry] = []
         found_previous_chain = b""
@@ -82,5 +100,8 @@ class UnconfirmedEntries:
         try:
             data = self._files.file(location.segment).read(location.position, location.length)
             return parse(memoryview(data))
-        except (Corrupted, OSError):
-            return None
+        except OSError:
+            self._has_read_failed = True
+        except Corrupted:
+            pass
+        return None

@@ -12,6 +12,7 @@ from raftq.raft.ready import SnapshotMeta
 from raftq.storage.group_log import Condition, suffix
 from raftq.storage.index import EntryIndex
 from raftq.storage.reader import read_replica
+from raftq.storage.unconfirmed import READ_ATTEMPTS
 
 
 def follower(count: int, *, keeps_history: bool = True) -> World:
@@ -303,3 +304,116 @@ def test_skipped_entries_take_one_row_and_are_located_like_lost_ones(seed):
             assert index.location(at + 1) == stored.get(at + 1)
             assert index.index_at(file, start + 3) == at
             assert list(index.containing(file, [start + 3])) == [(at, start)]
+
+
+def extend_back(world: World, peer: World, index: int) -> None:
+    base = SnapshotMeta(index, 0, peer.writer.chain_at(index), 0, MEMBERS)
+    world.log.compaction.begin_before(base)
+    world.time.run()
+
+
+def append_conflicting(world: World, count: int) -> None:
+    for _ in range(count):
+        world.log.write(
+            world.writer.write([[publish(5, 3, world.writer.last_index, batch(999), 1)]])
+        )
+        world.time.run()
+
+
+@pytest.mark.parametrize("truncated_through", [27, 28, 29])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_index_that_omits_truncated_entries_is_not_used_for_them(
+    peer, truncated_through, restarts
+):
+    world = follower(31, keeps_history=False)
+    snapshot(world, 29)
+    snapshot(world, 30)
+    assert world.log.compaction.release(truncated_through, peer.writer.chain_at(truncated_through))
+    append(world, 20)
+    install(world, peer, 90)
+    extend_back(world, peer, 40)
+    fetch(world, peer, 41, 90)
+    append(world, 10)
+    if restarts:
+        world.kill()
+        world.open()
+    world.log_options["keeps_history"] = True
+    for _ in range(2):
+        world.kill()
+        log = world.open()
+        assert (log.condition, log.damage) == (Condition.OK, ())
+        check_offsets(world, truncated_through, 100)
+
+
+@pytest.mark.parametrize("committed", range(24, 32))
+def test_a_deposed_leaders_entries_stay_gone_after_0_8_0_has_packed_the_reset(peer, committed):
+    world = follower(committed, keeps_history=False)
+    append_conflicting(world, 1)
+    install(world, peer, 70)
+    extend_back(world, peer, 50)
+    fetch(world, peer, 51, 70)
+    append(world, 40)
+    snapshot(world, 100)
+    snapshot(world, 105)
+    world.idle()
+    run_pass(world, set(range(70)))
+    world.log_options["keeps_history"] = True
+    restart(world)
+    assert committed + 1 <= world.log.compaction.base.index or not world.log.length(committed + 1)
+    check_offsets(world, 50, 70)
+
+
+@pytest.mark.parametrize("keeps_history", [False, True])
+def test_a_conflicting_tail_beyond_a_truncated_reset_stays_gone(peer, keeps_history):
+    world = follower(30, keeps_history=keeps_history)
+    append_conflicting(world, 40)
+    install(world, peer, 50)
+    append(world, 10)
+    snapshot(world, 55)
+    snapshot(world, 58)
+    restart(world)  # No segment is known to be synced yet, so the truncation would delete none.
+    if keeps_history:
+        assert not world.log.compaction.release(55, peer.writer.chain_at(55))
+        world.idle(300_000)
+    assert world.log.compaction.release(55, peer.writer.chain_at(55))
+    world.time.run()
+    restart(world)
+    assert (world.log.condition, world.log.damage) == (Condition.OK, ())
+    check_offsets(world, 55, 60)
+
+
+@pytest.mark.parametrize("fault", ["corrupted", "unreadable"])
+def test_an_unconfirmed_entry_that_cannot_be_verified_holds_up_no_truncation(peer, fault):
+    world = follower(30)
+    install(world, peer, 70)
+    fetch(world, peer, 31, 70)
+    unconfirmed = world.log.unconfirmed
+    [path] = [each for each in world.segments() if batch(29) in world.disk.contents(each)]
+    if fault == "corrupted":
+        world.disk.flip_bit(path, world.disk.contents(path).index(batch(29)) + 200)
+    else:
+        world.disk.unreadable.add(path)
+    for _ in range(1 if fault == "corrupted" else READ_ATTEMPTS):
+        assert unconfirmed.await_repair(30, 30)
+        assert unconfirmed.ending_at(30, 1 << 20) is None
+    assert not unconfirmed.await_repair(30, 30)
+
+
+def test_a_snapshot_during_the_packing_of_a_reset_leaves_neither_reset(peer):
+    world = follower(30)
+    install(world, peer, 70)
+    fetch(world, peer, 30, 70)
+    append(world, 10)
+    world.idle(300_000)
+    meta = SnapshotMeta(120, 1, peer.writer.chain_at(120), 1_120, MEMBERS)
+    steps = world.log.compaction.pack_reset()
+    next(steps)
+    world.log.write(world.writer.write(reset=meta))
+    finish(world, steps)
+    fetch(world, peer, 80, 120)
+    world.idle(300_000)
+    finish(world, world.log.compaction.pack_reset())
+    assert not world.log.compaction.can_pack_reset
+    list(world.log.scrub())
+    assert not world.log.damage
+    check_offsets(world, 0, 120)

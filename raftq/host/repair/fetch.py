@@ -31,7 +31,7 @@ Rules:
 8. This replica's unconfirmed entries, which a snapshot has set aside (`storage/resets.py`), are tried before
    a peer's. The peers may lack them.
 9. History from before a snapshot is not fetched into the last half of the disk's reserve. Compaction needs
-   that space to free more.
+   that space to free more. A group without a leader is exempt: it frees nothing until a replica is complete.
 """
 
 from collections.abc import Callable
@@ -41,7 +41,7 @@ from raftq.backoff import Backoff
 from raftq.env import Clock
 from raftq.errors import Corrupted
 from raftq.host.view import ReplicaView
-from raftq.ids import NEVER, Index, Micros, ReplicaId
+from raftq.ids import NEVER, NOBODY, Index, Micros, ReplicaId
 from raftq.limits import (
     PATCH_BYTES_MAX,
     PATCH_BYTES_MIN,
@@ -246,7 +246,8 @@ class RepairFetcher:
                 self._progress.holes_are_stuck()
                 self._wait(now)
             return
-        if not self._is_damaged and self._group.log.is_critical:  # Rule 9.
+        is_urgent = self._is_damaged or self._group.raft.leader == NOBODY
+        if self._group.log.is_critical and not is_urgent:  # Rule 9.
             self.deadline = Micros(now + REPAIR_PAUSE_MICROS_MIN)
             return
         if (own := self._confirmed(hole)) is not None:

@@ -237,10 +237,16 @@ class ReplicaRetention:
     def _delete_truncated_entries(self, machine: Retaining) -> None:
         if machine.passing is not None:
             return  # The entries may hold needed messages, so they are deleted only after a copy.
-        compaction = self._group.log.compaction
+        log = self._group.log
+        compaction = log.compaction
         point, chain = machine.released
         if compaction.base.index < point <= compaction.bound:
             compaction.release(point, chain)
+        elif log.holes and log.holes[0].last <= compaction.bound < point:
+            # The peers may have deleted the hole's entries, so it must not wait for further snapshots.
+            chain_at_bound = log.chain(compaction.bound)
+            if chain_at_bound is not None:
+                compaction.release(compaction.bound, chain_at_bound)
 
     def _step_expiry(self, machine: Retaining, now: Micros) -> None:
         if not self._group.leading:

@@ -110,7 +110,8 @@ class Truncator:
         intact = {
             follower.replica: follower.match
             for follower in raft.progress.values()
-            if not (follower.damaged or follower.amnesiac)
+            # One that is down may not know that its entries are committed, and would not serve them.
+            if raft.is_responding(follower) and not (follower.damaged or follower.amnesiac)
         }
         intact[self._group.replica] = raft.durable_index
         return Index(raft.membership.committed(intact))
