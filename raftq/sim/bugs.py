@@ -43,6 +43,7 @@ from raftq.sim.feature_mix import FeatureMix
 from raftq.sim.fleet.plan import FleetPlan, PlannedJob, Restart, WorkerPlan
 from raftq.sim.fleet.run import run_fleet
 from raftq.sim.kept_scenario import incomplete_replica_is_asked_to_lead, power_fails_after_copy
+from raftq.sim.outage_scenario import OUTAGE_PLANS, OutagePlan, run_outages
 from raftq.sim.progress.backups import run_backups
 from raftq.sim.progress.conditions import Conditions
 from raftq.sim.progress.run import run_progress
@@ -74,7 +75,7 @@ class FailoverPlan(NamedTuple):
     scenario: Scenario | None = None
 
 
-BugRun = SimPlan | Conditions | BusyBackups | FleetPlan | FailoverPlan | AgeingPlan
+BugRun = SimPlan | Conditions | BusyBackups | FleetPlan | FailoverPlan | AgeingPlan | OutagePlan
 """The type selects the mode. `Conditions` describes slow hardware, `FleetPlan` job workers, `AgeingPlan` a leak check."""
 
 _UNRELATED: Final = (
@@ -427,6 +428,7 @@ _LOST_IN_CRASH: Final = (
     _REPLICA + r" acknowledged index \d+; after a restart|group \d+: \w+ lost synced data"
 )
 _MISSING_BATCH: Final = r"\w+ failed with ProtocolError: messages were delivered without a batch"
+_NO_MAJORITY: Final = r"group \d+: acknowledged messages are on no majority of disks"
 _STAYS_QUIET: Final = r"\w+ stays quiet in group \d+ without a leader"
 _NO_SUBSCRIPTION: Final = r"a partition lacked \S+, or expired it during use"
 _SLOW_FAILOVER: Final = r"[\w -]+, begun at .* have been a fast, connected majority"
@@ -537,6 +539,9 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
         _short(scenario=incomplete_replica_is_asked_to_lead, old_messages=True, operations=80),
         "a read skipped the old messages|" + _MISSING_BATCH,
     ),
+    "snapshot-discards-log": Bug(OUTAGE_PLANS["different stretches"], _NO_MAJORITY),
+    "unconfirmed-entries-dropped": Bug(OUTAGE_PLANS["unknown commit"], _NO_MAJORITY),
+    "passing-without-majority": Bug(OUTAGE_PLANS["unknown commit, passing"], _NO_MAJORITY),
     "own-pause-blames-peers": Bug(
         FailoverPlan(scenario=follower_freezes_before_leader), _SLOW_FAILOVER
     ),
@@ -703,6 +708,8 @@ def run_bug(name: str, seed: int, *, inject: bool = True, table: bool = False) -
             return run_failover_scenario(seed, run.scenario, table=table)
         if isinstance(run, FailoverPlan):
             return run_failover(seed, run.kinds, table=table)
+        if isinstance(run, OutagePlan):
+            return run_outages(seed, run, table=table)
         if isinstance(run, AgeingPlan):
             return run_ageing(seed, run, table=table)
         if isinstance(run, FleetPlan):

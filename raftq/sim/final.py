@@ -80,6 +80,7 @@ def _is_settled(cluster: SimCluster, group: GroupId) -> bool:
 def compare(cluster: SimCluster, ledger: Ledger, queues: Iterable[str]) -> None:
     """Compare the replicas with each other and with the ledger. Raises: ViolationError."""
     with cluster.monitor.recording():
+        cluster.monitor.redundancy.check()
         for group in _groups(cluster):
             for node, replica in cluster.replicas(group).items():
                 _check_replica(cluster, node, replica)

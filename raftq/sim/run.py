@@ -47,6 +47,7 @@ from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import (
     JUMP_ALL,
     QUIET_SHARE,
+    ROLLING_LOSS,
     SCALING_KINDS,
     Fault,
     count_faults,
@@ -102,6 +103,7 @@ MIX_PACE = 1.4
 PROBE_SECONDS = 1.0
 MESSAGE_BYTES = 200
 SMALL_CACHE_BYTES = 16_384
+SHORT_PIN_MICROS = 500_000
 INDEX_ROWS = (4, 16, 64)
 PAGE_MESSAGES = (4, 16, 500)
 """Small, so that key indexes are written and merged, and reads take several pages."""
@@ -120,6 +122,9 @@ JUMP_ALL_ONE_IN = 6
 
 MOVES_ONE_IN = 3
 """Of runs that draw from all kinds, this share moves partitions throughout the faults."""
+
+ROLLING_LOSS_ONE_IN = 3
+"""Of full-length runs that draw from all kinds, this share has its last fault replaced by `ROLLING_LOSS`."""
 
 READY_CANCELS_ONE_IN = 3
 """Of full-length runs that draw from all kinds, this share cancels ready messages and asks for statuses."""
@@ -223,7 +228,9 @@ def simulate(
 
 
 def run_plan(seed: int, plan: SimPlan, *, table: bool = False) -> SimResult:
-    with simulation(seed, table=table, small_cache=_has_old_messages(seed, plan)) as loop:
+    rolls = _draws_rolling_loss(seed, plan) or ROLLING_LOSS in plan.kinds
+    small_cache = rolls or _has_old_messages(seed, plan)
+    with simulation(seed, table=table, small_cache=small_cache, short_pins=rolls) as loop:
         if is_mistake_run(plan.kinds):
             mistakes = MistakeRun(loop, seed, nodes=plan.nodes, count=plan.faults, kinds=plan.kinds)
             violations = violations_of(loop, mistakes.execute)
@@ -245,6 +252,11 @@ def run_plan(seed: int, plan: SimPlan, *, table: bool = False) -> SimResult:
 
 def has_ready_cancels(seed: int) -> bool:
     return generator(seed, "has ready cancels").randrange(READY_CANCELS_ONE_IN) == 0
+
+
+def _draws_rolling_loss(seed: int, plan: SimPlan) -> bool:
+    is_drawn = generator(seed, "has rolling loss").randrange(ROLLING_LOSS_ONE_IN) == 0
+    return is_drawn and _draws_all_faults(plan) and plan.seconds >= SECONDS
 
 
 def _is_deep(seed: int, plan: SimPlan) -> bool:
@@ -480,6 +492,9 @@ class _SimulationRun:
         if faults and not plan.kinds and not choose.randrange(JUMP_ALL_ONE_IN):
             at = choose.randrange(len(faults))
             faults[at] = faults[at]._replace(kind=JUMP_ALL)
+        if _draws_rolling_loss(self.seed, plan):
+            rolling = generator(self.seed, "rolling loss")
+            faults[-1:] = draw_plan(rolling, self.duration, faults=1, kinds=[ROLLING_LOSS])
         self.nemesis.start(faults)
         if faults and self.old_messages and (not plan.kinds or "rot" in plan.kinds):
             self.kept_faults.begin((self.duration - self.quiet) / MICROS)
@@ -530,6 +545,8 @@ class _SimulationRun:
             "unavailable milliseconds": self.availability.waited // 1_000,
             **count_faults([fault.kind for fault in self.nemesis.begun]),
             **monitor.kept.counters,
+            **monitor.redundancy.counters,
+            "disks lost": self.cluster.disks_lost,
             **(self.cluster.buffer_rules.counters() if self.cluster.buffer_rules else {}),
             **(self.hogs.counters if self.hogs else {}),
             **dict(sorted(self.kept_faults.counters.items())),
@@ -603,6 +620,8 @@ def _terms_of(fault: Fault) -> int:
     """How many terms a fault explains."""
     if fault.kind in SCALING_KINDS:
         return TERMS_PER_COMBINATION + TERMS_PER_FAULT * CRASHES_PER_CHANGE
+    if fault.kind == ROLLING_LOSS:
+        return 2 * TERMS_PER_FAULT + TERMS_PER_COMBINATION
     if fault.kind == "freezes":
         return TERMS_PER_FAULT + fault.duration // MICROS
     if fault.kind == "crash_loop":
@@ -655,10 +674,13 @@ def _logs_into(loop: SimLoop) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def simulation(seed: int, *, table: bool, small_cache: bool = False) -> Iterator[SimLoop]:
+def simulation(
+    seed: int, *, table: bool, small_cache: bool = False, short_pins: bool = False
+) -> Iterator[SimLoop]:
     """The loop of one run, with raftq's log in its trace. With `table`, the trace keeps events.
 
     Without `small_cache`, a short run's truncated entries stay in memory, so few followers need a snapshot.
+    Without `short_pins`, a leader that has sent one compacts nothing for 30 s, so no second follower does.
     """
     trace = Trace(keeps_events=table)
     # The type stubs declare socket and thread methods abstract; SimLoop omits them on purpose.
@@ -668,5 +690,10 @@ def simulation(seed: int, *, table: bool, small_cache: bool = False) -> Iterator
         if small_cache
         else contextlib.nullcontext()
     )
-    with cache, loop, _logs_into(loop), seeded_logins(seed), seeded_nonces(seed):
+    pins = (
+        patch("raftq.host.snapshots.transfers.SNAPSHOT_KEPT_MICROS", SHORT_PIN_MICROS)
+        if short_pins
+        else contextlib.nullcontext()
+    )
+    with cache, pins, loop, _logs_into(loop), seeded_logins(seed), seeded_nonces(seed):
         yield loop

@@ -10,6 +10,7 @@ import pytest
 
 from raftq.raft import Raft
 from raftq.sim.bugs import BUGS, KNOWN_BUGS, Bug, run_bug
+from raftq.sim.checks.redundancy import Redundancy
 from raftq.sim.checks.replication import CommitQuorum, Durability, LogAgreement
 from raftq.sim.faults.mutations import MUTATIONS, planted
 from raftq.sim.progress.conditions import Conditions
@@ -130,6 +131,7 @@ def test_data_loss_is_found_without_the_durability_checker(name, consequence, mo
         monkeypatch.setattr(Durability, rule, lambda *_, **__: None)
     # It counts the acknowledgements that Durability records, so it would now reject every commit.
     monkeypatch.setattr(CommitQuorum, "committed", lambda *_, **__: None)
+    monkeypatch.setattr(Redundancy, "_demand", lambda *_, **__: None)
     # Log matching would end the run at a second leader's first entry, before its election is checked.
     monkeypatch.setattr(LogAgreement, "appended", lambda *_, **__: None)
     assert_is_found(name, replace(KNOWN_BUGS[name], expected=consequence))

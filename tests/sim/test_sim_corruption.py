@@ -9,7 +9,8 @@ import random
 import pytest
 from sim_seed import SHORT
 
-from raftq.sim.faults.corruption import MARGIN, Corrupter
+from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.faults.corruption import corrupt
 from raftq.sim.faults.plan import KINDS
 from raftq.sim.run import simulate
 
@@ -26,25 +27,22 @@ def test_rot_among_other_faults_is_clean(seed):
 
 @pytest.mark.campaign("seeds")
 @pytest.mark.parametrize(("seeds", "size"), [((1,), SMALL), ((1, 2, 3), SHORT)], ids=["one", "all"])
-def test_rot_alone_is_clean_and_never_hits_an_entry_on_two_nodes(seeds, size, monkeypatch):
-    """Else nothing could heal them. Also: a run does make rot, on more than one node."""
+def test_rot_alone_is_clean(seeds, size, monkeypatch):
+    """Also: a run does make rot, on more than one node."""
     hit = []
-    corrupt = Corrupter.corrupt
+    original = SimCluster.corrupt
 
-    def watched(self, node, disk, choose):
-        said = corrupt(self, node, disk, choose)
-        hit.append((node, said))
-        for ranges in self._bad.values():
-            for one, first, last in ranges:
-                for other, low, high in ranges:
-                    assert one == other or last + MARGIN < low or high + MARGIN < first
+    def watched(self, node, choose):
+        said = original(self, node, choose)
+        if said.startswith("rot: "):
+            hit.append((node, said))
         return said
 
-    monkeypatch.setattr(Corrupter, "corrupt", watched)
+    monkeypatch.setattr(SimCluster, "corrupt", watched)
     for seed in range(1, 20):  # A short log may have room for rot on one node only, of one kind.
         assert simulate(seed, kinds=["rot"], faults=12, **size).violations == ()
-        done = {node for node, said in hit if said != "nothing to rot"}
-        kinds = {said.split(" of ")[0].split(" at ")[0] for _, said in hit} - {"nothing to rot"}
+        done = {node for node, _ in hit}
+        kinds = {said.split(" of ")[0].split(" at ")[0] for _, said in hit}
         if seed >= max(seeds) and len(done) > 1 and len(kinds) > 1:
             break
     assert len(done) > 1
@@ -56,4 +54,4 @@ def test_nothing_rots_on_an_empty_disk():
         def paths(self):
             return []
 
-    assert Corrupter().corrupt("n1", Empty(), random.Random(1)) == "nothing to rot"
+    assert corrupt(Empty(), random.Random(1)) == "nothing to rot"

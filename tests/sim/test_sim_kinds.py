@@ -22,7 +22,7 @@ pytestmark = pytest.mark.simulation
 
 @pytest.mark.parametrize("part", range(PARTS))
 def test_every_kind_in_turn_is_clean(part, monkeypatch):
-    """The faults do not overlap, so each finds a free node. No part has both destructive kinds."""
+    """The faults do not overlap, so each finds a free node."""
     kinds = list(KINDS)[part::PARTS]
     faults = [
         Fault(at=WARM_UP_MICROS + turn * TURN_MICROS, duration=TURN_MICROS - 1, kind=kind)

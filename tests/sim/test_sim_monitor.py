@@ -11,12 +11,14 @@ from raftq.storage.group_log import Condition
 NAME = "n1 as replica 7"
 
 
+class Replica(SimpleNamespace):
+    __hash__ = object.__hash__
+
+
 def replica(last_index):
     log = SimpleNamespace(condition=Condition.OK, last_index=last_index)
     outgoing = SimpleNamespace(persisted=0)
-    return SimpleNamespace(
-        group=1, replica=7, nodes={7: "n1"}, applied_index=0, outgoing=outgoing, log=log
-    )
+    return Replica(group=1, replica=7, nodes={7: "n1"}, applied_index=0, outgoing=outgoing, log=log)
 
 
 @pytest.mark.parametrize(("persisted", "promised"), [(2, 0), (3, 5)])

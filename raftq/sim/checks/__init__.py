@@ -3,6 +3,8 @@
 The main ones:
 
 replication.py      Raft's safety properties, and durability before acknowledgement
+redundancy.py       needed messages stay on a majority of disks, which disk_image.py reads
+last_copy.py        whether a fault would leave a copy of everything
 log_time.py         log time (the timestamps of Raft entries) under clock jumps
 ledger.py           messages and availability, as clients see them
 majority.py         the time that calls may take during faults

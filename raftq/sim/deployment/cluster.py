@@ -13,6 +13,7 @@ Rules
 
 import asyncio
 import contextvars
+import copy
 import errno
 import random
 from collections.abc import Callable, Sequence
@@ -34,17 +35,18 @@ from raftq.server.buffers import BUFFER_BYTES_DEFAULT
 from raftq.server.controller.feature_level import active_level, applied_level
 from raftq.server.routing.request import Request
 from raftq.sim.checks.buffers import BufferRules
+from raftq.sim.checks.last_copy import leaves_copy
 from raftq.sim.deployment.monitor import ReplicaMonitor
 from raftq.sim.deployment.replacement import ReplacementOperator
 from raftq.sim.deployment.setup import OPEN, ClusterSetup
 from raftq.sim.deployment.users import ADMIN, Grants, create_users
-from raftq.sim.environment.disk import UNLIMITED_BYTES
+from raftq.sim.environment.disk import UNLIMITED_BYTES, SimDisk
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric
 from raftq.sim.faults.clock_jumps import CONFIRM_MICROS
-from raftq.sim.faults.corruption import Corrupter
+from raftq.sim.faults.corruption import corrupt
 from raftq.storage.sizes import Sizes
 from raftq.wire import cbor
 from raftq.wire import operations as ops
@@ -171,7 +173,6 @@ class SimCluster:
         self.monitor = ReplicaMonitor(loop, is_level_held=self.is_level_held)
         self.nodes: Sequence[str] = tuple(f"{prefix}{number + 1}" for number in range(nodes))
         self.clients: Sequence[str] = tuple(f"c{number + 1}" for number in range(clients))
-        self.corrupter = Corrupter()
         self.servers: dict[str, Node] = {}
         """The running nodes by name, including paused ones."""
         self.buffer_rules: BufferRules | None = None
@@ -184,6 +185,7 @@ class SimCluster:
         self.erase_within_micros = 0 if is_only_node_old else tuning.erase_within_micros
         """The time within which the upgraded cluster must erase finished messages from its files, or 0."""
         self.had_full_disk = False
+        self.disks_lost = 0
         self.is_copied = False
         """Whether a backup or a mirror may have begun."""
         self.held_level = 1
@@ -211,6 +213,8 @@ class SimCluster:
             name: Hardware(loop, self.fabric, name, seed=seed)
             for name in (*self.nodes, *self.clients)
         }
+        for name in self.nodes:
+            self.monitor.redundancy.watch(name, self._machines[name].disk)
 
     def start(self) -> None:
         for name in self.nodes:
@@ -245,7 +249,7 @@ class SimCluster:
         self.nodes = (*self.nodes, name)
         self.joining.add(name)
         self._joiners.add(name)
-        self.add_machine(name)
+        self.monitor.redundancy.watch(name, self.add_machine(name).disk)
         self.restart(name)
         return name
 
@@ -420,11 +424,48 @@ class SimCluster:
 
     def replace_disk(self, node: str) -> None:
         """Like `lose_disk`, and the operator then requests the node's replacement."""
-        if node in self.joining | self.removing:
+        if node in self.joining | self.removing or not self._may_lose_disk(node):
+            self.loop.record("keeps its disk", node)
             return
+        self.loop.record("loses its disk", node)
+        self.disks_lost += 1
         self._joiners.discard(node)
         self.lose_disk(node)
         self.operator.replace(node)
+
+    def _may_lose_disk(self, node: str) -> bool:
+        """Whether the guarantees cover it. They cover a first lost disk whatever the replicas have."""
+        redundancy = self.monitor.redundancy
+        if not redundancy.has_damage:
+            return True
+        if self.disks_lost and not self.operator.is_done:
+            return False
+        empty = self._machines[node].disk.copy(
+            is_wanted=lambda _: False, keeps_unsynced=lambda _: False
+        )
+        return leaves_copy(redundancy, node, empty, redundancy.memberships)
+
+    def hosts_of(self, group: GroupId) -> list[str]:
+        """The nodes of a group's voters, running or not."""
+        redundancy = self.monitor.redundancy
+        nodes, membership = redundancy.nodes[group], redundancy.memberships[group]
+        return sorted({nodes[replica] for replica in membership.voters if replica in nodes})
+
+    def queue_groups(self) -> list[GroupId]:
+        """Those that have committed an entry."""
+        return sorted(set(self.monitor.redundancy.memberships) - {METADATA_GROUP})
+
+    def watch_compaction(self, node: str, group: GroupId) -> Callable[[], bool]:
+        """Return a function that tells whether the node would need a snapshot, had it stopped now."""
+        own = self.replicas(group).get(node)
+        last_index = 0 if own is None else own.raft.last_index
+
+        def is_left_behind() -> bool:
+            leaders = [each for each in self.replicas(group).values() if each.leading]
+            # An entry may have been on its way to the node.
+            return any(each.raft.log.first_index > last_index + 2 for each in leaders)
+
+        return is_left_behind
 
     def control(self, node: str, **fields: Any) -> list[int]:
         """Send a node a CONTROL request. The returned list receives the response's frame kind."""
@@ -522,8 +563,22 @@ class SimCluster:
             machine.disk.end_stalls()
 
     def corrupt(self, node: str, choose: random.Random) -> str:
+        return self.damage(node, corrupt, choose) or "no rot: it would hit a last copy"
+
+    def damage(
+        self, node: str, fault: Callable[[SimDisk, random.Random], str], choose: random.Random
+    ) -> str | None:
+        """Apply a fault to the node's disk and return its description, or None if it would leave no copy."""
+        disk, redundancy = self._machines[node].disk, self.monitor.redundancy
+        trial = disk.copy(is_wanted=lambda _: True, keeps_unsynced=lambda _: True)
+        paths: list[str] = []
+        trial.on_damage = paths.append
+        fault(trial, copy.copy(choose))
+        groups = {group for path in paths for group in redundancy.groups_of(path)}
+        if not leaves_copy(redundancy, node, trial, sorted(groups)):
+            return None
         self.monitor.kept.corrupted.add(node)
-        return self.corrupter.corrupt(node, self._machines[node].disk, choose)
+        return fault(disk, choose)
 
     def jump_wall(self, node: str, by: Micros) -> None:
         self._machines[node].clock.jump_wall(by)

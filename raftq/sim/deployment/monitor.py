@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 
 from raftq.client.message import BaseMessage
 from raftq.host import Group
-from raftq.ids import GroupId, Index, Partition, QueueId, ReplicaId, Term
+from raftq.ids import METADATA_GROUP, GroupId, Index, Partition, QueueId, ReplicaId, Term, WriteSeq
 from raftq.machine import Meta
 from raftq.metadata import MetadataMachine
 from raftq.queue.machine import QueueMachine
@@ -27,6 +27,7 @@ from raftq.sim.checks.log_time import LogTimeRules
 from raftq.sim.checks.partition_locations import PartitionLocations
 from raftq.sim.checks.prefetch import PrefetchLimit
 from raftq.sim.checks.queue_model import QueueModel
+from raftq.sim.checks.redundancy import INSTALLS, Redundancy
 from raftq.sim.checks.replication import (
     CommitQuorum,
     Durability,
@@ -36,7 +37,7 @@ from raftq.sim.checks.replication import (
     MembershipRules,
     ViolationError,
 )
-from raftq.sim.environment.clock import EPOCH
+from raftq.sim.environment.clock import EPOCH, SimClock
 from raftq.sim.environment.loop import SimLoop
 from raftq.storage.group_log import Condition
 
@@ -61,6 +62,8 @@ class ReplicaMonitor:
         """Checks that needed messages survive the truncation of the log."""
         self.models: dict[GroupId, QueueModel] = {}
         self.has_queue_models = True
+        self.redundancy = Redundancy(SimClock(loop), self.models, self.locations.partitions)
+        """Checks that needed messages stay on a majority of disks."""
         self.prefetch_limits: dict[object, PrefetchLimit] = {}
         """The consumers that are being checked, by their owners."""
         self.observers: list[Callable[[GroupId, QueueMachine, Sequence[object]], None]] = []
@@ -80,6 +83,8 @@ class ReplicaMonitor:
         self._is_level_held = is_level_held
         self._recorder = _ViolationRecorder(self)
         self._led: dict[tuple[str, GroupId], Term] = {}
+        self._discarding: dict[Group, list[tuple[WriteSeq, str]]] = {}
+        """The unsynced writes of each replica that reset its log or truncate its tail."""
         self._replicas: dict[GroupId, dict[ReplicaId, Group]] = {}
         """The latest instance of each replica, even if its process has ended."""
 
@@ -91,7 +96,11 @@ class ReplicaMonitor:
         if (before := replicas.get(group.replica, group)) is not group:
             # A sync lets acknowledgements through without a Ready, so the last one may be unreported.
             self.durability.synced(_replica_name(before), group.group, before.outgoing.persisted)
+            self._discarding.pop(before, None)
         replicas[group.replica] = group
+        self.redundancy.nodes.setdefault(group.group, {})[group.replica] = group.nodes[
+            group.replica
+        ]
         self.log_time.started(group.nodes[group.replica])
         self.agreement.restored(node, group.group, group.applied_index)
         is_intact = group.log.condition is Condition.OK
@@ -106,6 +115,7 @@ class ReplicaMonitor:
             if ready.write is not None:
                 self._wrote(node, group, ready.write)
             self._promised(node, group, ready)
+            self._check_disks(group)
             if ready.apply and raft.role is Role.LEADER:
                 self._committed(node, group, ready.apply[-1].index)
             if raft.term > self.highest_term.get(group.group, 0):
@@ -113,6 +123,15 @@ class ReplicaMonitor:
             if raft.role is Role.LEADER and self._led.get((node, group.group)) != raft.term:
                 self._led[node, group.group] = raft.term
                 self._elected(node, group)
+
+    def _check_disks(self, group: Group) -> None:
+        """Check the disks that have given up data, of this replica or of any other."""
+        unsynced = self._discarding.get(group)
+        while unsynced and unsynced[0][0] <= group.outgoing.persisted:
+            _, what = unsynced.pop(0)
+            self.redundancy.superseded(group.nodes[group.replica], group.group, what)
+        if self._loop.now >= self.redundancy.next_check:
+            self.redundancy.check(self._loop.now)
 
     def answering(self, group: Group, entry: Entry, predicted: Sequence[object]) -> None:
         """Check a leader that is about to send predicted responses, before it has applied the entry."""
@@ -140,10 +159,17 @@ class ReplicaMonitor:
                 self._first_applied(group, entry, replies)
 
     def _first_applied(self, group: Group, entry: Entry, replies: Sequence[object]) -> None:
+        memberships = self.redundancy.memberships
+        if entry.kind == MEMBERSHIP or group.group not in memberships:
+            memberships[group.group] = group.raft.membership_at(entry.index)
         if isinstance(group.machine, MetadataMachine):
+            staying = (each for each in group.machine.queues() if each.state != "deleting")
+            self.redundancy.keep_only({each.queue for each in staying})
             for note_metadata in self.on_metadata:
                 note_metadata(group.machine)
             return
+        assert isinstance(group.machine, QueueMachine)
+        self.redundancy.truncated[group.group] = group.machine.released[0]
         if self.has_queue_models:
             self._check_entry(group, entry, replies)
         for note_commit in self.on_commit if entry.kind == COMMANDS else ():
@@ -162,6 +188,7 @@ class ReplicaMonitor:
             for (header, body), reply in zip(commands(entry), replies, strict=True):
                 model.command(meta, header, body, reply)
             model.after_entry(machine, meta, EPOCH + self._loop.now)
+            self.redundancy.committed(group.group, entry, replies)
             for limit in self.prefetch_limits.values():
                 limit.applied(group.group, machine, commands(entry), replies, self.locations)
             for observe in self.observers:
@@ -184,7 +211,13 @@ class ReplicaMonitor:
 
     def _wrote(self, node: str, group: Group, write: Write) -> None:
         number = group.group
+        if write.reset is not None:
+            self.redundancy.counters[INSTALLS] += number != METADATA_GROUP
+            what = f"installed the snapshot at {write.reset.index}"
+            self._discarding.setdefault(group, []).append((write.seq, what))
         if write.truncate_from:
+            what = f"truncated its log from {write.truncate_from}"
+            self._discarding.setdefault(group, []).append((write.seq, what))
             chain = group.log.chain(write.truncate_from)
             self.agreement.truncated(node, number, write.truncate_from, chain)
             self.durability.truncated(node, number, write.truncate_from)

@@ -27,6 +27,7 @@ from dataclasses import dataclass
 from raftq.env import Buffer, Entropy
 from raftq.errors import InvalidArgument
 from raftq.ids import Micros
+from raftq.sim.environment.entropy import SimEntropy
 from raftq.sim.environment.file import SECTOR_BYTES, Inode, finish_sync
 
 UNLIMITED_BYTES = 1 << 50
@@ -35,6 +36,10 @@ PREPARE_MICROS = Micros(2_000)
 
 Done = Callable[[OSError | None], None]
 CallLater = Callable[[Micros, Callable[[], None]], object]
+
+
+def _ignore(*_arguments: object) -> None:
+    """The default of a disk's hooks."""
 
 
 class SimulatedCrash(BaseException):
@@ -165,6 +170,12 @@ class SimDisk:
         self.crash_at = 0
         """The number of the operation that raises `SimulatedCrash`; 0 for none."""
         self.on_operation: Callable[[int, str, str], None] | None = None
+        self.on_removal: Callable[[str], None] = _ignore
+        """Called with the path of a removed file. A power loss may keep the removal from then on."""
+        self.on_rename: Callable[[str, str], None] = _ignore
+        """Called with the old and the new path when a rename becomes durable."""
+        self.on_damage: Callable[[str], None] = _ignore
+        """Called with a file's path before a fault damages it, and with "" before all are lost."""
         self.unreadable: set[str] = set()
         """Reads of paths that contain one of these fail with EIO."""
         self._names: dict[str, Inode] = {}
@@ -269,6 +280,7 @@ class SimDisk:
                 names[f"{new}{path[len(old) :]}"] = names.pop(path)
         self._directories.discard(old)
         self._directories.add(new)
+        self.on_rename(old, new)
 
     def remove(self, path: str) -> None:
         if path in self._directories:
@@ -281,6 +293,7 @@ class SimDisk:
         del self._names[path]
         self.used_bytes -= inode.size
         self._changes.append(("remove", path, "", inode))
+        self.on_removal(path)
 
     discard = remove
 
@@ -358,6 +371,28 @@ class SimDisk:
             del durable[path]
         if kind == "rename":
             durable[new] = inode
+            self.on_rename(path, new)
+
+    def copy(
+        self, *, is_wanted: Callable[[str], bool], keeps_unsynced: Callable[[str], bool]
+    ) -> "SimDisk":
+        """A separate disk with the wanted files, on which background work never completes.
+
+        It has what a power loss could leave. Every removal has happened, and of all else that
+        is not synced, only the files survive for which `keeps_unsynced` is true.
+        """
+        files = dict(self._durable_names)
+        for kind, path, _, inode in self._changes:
+            if kind == "remove" and files.get(path) is inode:
+                del files[path]
+        copy = SimDisk(_ignore, SimEntropy(0))
+        for path in filter(is_wanted, files | self._names):
+            with_unsynced = keeps_unsynced(path)
+            if inode := (self._names if with_unsynced else files).get(path):
+                copy._names[path] = inode.copy(with_unsynced=with_unsynced)
+        copy._durable_names = dict(copy._names)
+        copy._directories = set(self._directories)
+        return copy
 
     # --- Crashes ------------------------------------------------------------------------------
 
@@ -441,6 +476,7 @@ class SimDisk:
     def overwrite(self, path: str, position: int, data: bytes) -> None:
         """Change bytes underneath the file system, as corruption or a misdirected write does."""
         inode = self._inode(path)
+        self.on_damage(path)
         assert position + len(data) <= inode.size, "damage does not lengthen a file"
         missing = position + len(data) - len(inode.data)
         if missing > 0:
@@ -467,12 +503,14 @@ class SimDisk:
 
     def truncate(self, path: str, size: int) -> None:
         inode = self._inode(path)
+        self.on_damage(path)
         self.used_bytes -= inode.size - size
         inode.size = inode.durable_size = size
         del inode.data[size:]
 
     def lose_all(self) -> None:
         """The disk is replaced by an empty one."""
+        self.on_damage("")
         for path in self.paths():
             self.lose_file(path)
         self._directories &= {""}
@@ -482,6 +520,7 @@ class SimDisk:
 
     def lose_file(self, path: str) -> None:
         """Delete a file durably."""
+        self.on_damage(path)
         inode = self._names.pop(path)
         self.used_bytes -= inode.size
         self._changes = [change for change in self._changes if change[3] is not inode]

@@ -71,6 +71,16 @@ class Inode:
                 kept = [each for each in kept if not write.replaces(each)] if kept else kept
         self.writes[:count] = kept
 
+    def copy(self, *, with_unsynced: bool) -> "Inode":
+        """A synced file with the bytes of this one, without its unsynced writes unless `with_unsynced`."""
+        copy = Inode()
+        copy.data = self.data.copy()
+        copy.size = copy.durable_size = self.size if with_unsynced else self.durable_size
+        for write in () if with_unsynced else reversed(self.writes):
+            copy._restore(write, write.position, write.position + write.length)
+        del copy.data[copy.size :]
+        return copy
+
     def lose(self, entropy: Entropy) -> None:
         """Simulate a power loss: undo a random part of the unsynced writes."""
         if self.preparing:

@@ -1,16 +1,13 @@
-"""Corrupts a simulated replica's files (the fault `rot`), but only data that another replica still has.
+"""Corrupts a simulated replica's files (the fault `rot`). The caller makes sure that another copy remains.
 
 A unit is one checksummed write to a log segment. Only interior units are damaged: a later unit is known to
-be synced, so it survives any power loss. Damage at the tail would count as lost durable state, and without a
-membership change the group would lose a voter permanently. Entries damaged on one node are never damaged on
-another, so one good copy always exists, and all damage must be repaired.
+be synced, so it survives any power loss. Damage at the tail would count as lost durable state.
 """
 
 import random
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from raftq.ids import Index
 from raftq.limits import KIB
 from raftq.sim.environment.disk import SimDisk
 from raftq.storage.segment import (
@@ -22,105 +19,77 @@ from raftq.storage.segment import (
 )
 from raftq.storage.unit import UnitHeader, seed_of
 
-MARGIN = 200
-"""The minimum distance, in entries, between damage on different nodes.
-
-A lost unit also makes the uncommitted entries before it uncertain.
-"""
-
 SECTOR = 4 * KIB
 CLASSES = ("flip", "flip", "sector", "zeros", "misdirected", "index", "header", "patch", "file")
 
 
 class _StoredUnit(NamedTuple):
-    """A unit in a segment file, holding the entries `first` to `last`."""
+    """A unit in a segment file."""
 
     path: str
     header: UnitHeader
-    first: Index
-    last: Index
 
 
-class Corrupter:
-    """Corrupts files, and remembers the damaged entries of all nodes of a cluster."""
+def corrupt(disk: SimDisk, choose: random.Random) -> str:
+    """Damage one file of a node. Return a description for the trace."""
+    directories = sorted({path.partition("/")[0] for path in disk.paths() if "/" in path})
+    directory = choose.choice(directories) if directories else ""
+    units = _interior_units(disk, directory)
+    if not units:
+        return "nothing to rot"
+    return _damage(disk, directory, choose.choice(units), units, choose)
 
-    def __init__(self) -> None:
-        self._bad: dict[str, list[tuple[str, Index, Index]]] = {}
 
-    def corrupt(self, node: str, disk: SimDisk, choose: random.Random) -> str:
-        """Damage one file of a node. Return a description for the trace."""
-        directories = sorted({path.partition("/")[0] for path in disk.paths() if "/" in path})
-        directory = choose.choice(directories) if directories else ""
-        units = [
-            unit
-            for unit in _interior_units(disk, directory)
-            if self._is_good(node, directory, unit)
+def _damage(
+    disk: SimDisk,
+    directory: str,
+    unit: _StoredUnit,
+    units: list[_StoredUnit],
+    choose: random.Random,
+) -> str:
+    kind = choose.choice(CLASSES)
+    path, header = unit.path, unit.header
+    if kind in {"index", "patch"}:
+        part = ".index" if kind == "index" else "/patch-"
+        others = [
+            name
+            for name in disk.paths()
+            if name.startswith(directory) and part in name and disk.contents(name)
         ]
-        if not units:
-            return "nothing to rot"
-        unit = choose.choice(units)
-        done = self._damage(disk, directory, unit, units, choose)
-        for hit in done[1]:
-            self._bad.setdefault(directory, []).append((node, hit.first, hit.last))
-        return done[0]
-
-    def _is_good(self, node: str, directory: str, unit: _StoredUnit) -> bool:
-        return all(
-            node == other or unit.last + MARGIN < first or last + MARGIN < unit.first
-            for other, first, last in self._bad.get(directory, [])
-        )
-
-    def _damage(
-        self,
-        disk: SimDisk,
-        directory: str,
-        unit: _StoredUnit,
-        units: list[_StoredUnit],
-        choose: random.Random,
-    ) -> tuple[str, list[_StoredUnit]]:
-        kind = choose.choice(CLASSES)
-        path, header = unit.path, unit.header
-        if kind in {"index", "patch"}:
-            part = ".index" if kind == "index" else "/patch-"
-            others = [
-                name
-                for name in disk.paths()
-                if name.startswith(directory) and part in name and disk.contents(name)
-            ]
-            if others:
-                path = choose.choice(others)
-                disk.flip_bit(path, choose.randrange(len(disk.contents(path))), choose.randrange(8))
-                return f"rot: a bit of {path}", []
-        in_file = [each for each in units if each.path == path]
-        newest = max(name for name in disk.paths() if name.startswith(f"{directory}/segment-"))
-        is_all = len(in_file) == len(list(_units(disk, path)))
-        if kind == "header" and path != newest:
-            disk.flip_bit(path, choose.randrange(SEGMENT_HEADER_BYTES - 16))
-            return f"rot: the header of {path}", []
-        if kind == "file" and path != newest and is_all:
-            disk.lose_file(path)
-            return f"rot: {path} is gone", in_file
-        if kind in {"sector", "zeros", "misdirected"}:
-            start = header.position if kind == "zeros" else header.position // SECTOR * SECTOR
-            stop = start + SECTOR
-            touched = [
-                each
-                for each in _units(disk, path)
-                if each.header.position < stop and each.header.end > start
-            ]
-            if start >= SECTOR and all(each in in_file for each in touched):
-                contents = disk.contents(path)
-                stop = min(stop, len(contents))
-                if kind == "misdirected":
-                    # Data meant for another position lands here, with valid checksums.
-                    other = choose.randrange(len(contents) // SECTOR) * SECTOR
-                    disk.overwrite(path, start, contents[other : other + SECTOR][: stop - start])
-                else:
-                    disk.zero(path, start, stop)
-                return f"rot: {kind} at {start} of {path}", touched
-        position = choose.randrange(header.position, header.end)
-        disk.flip_bit(path, position, choose.randrange(8))
-        return f"rot: a bit at {position} of {path}", [unit]
+        if others:
+            path = choose.choice(others)
+            disk.flip_bit(path, choose.randrange(len(disk.contents(path))), choose.randrange(8))
+            return f"rot: a bit of {path}"
+    in_file = [each for each in units if each.path == path]
+    newest = max(name for name in disk.paths() if name.startswith(f"{directory}/segment-"))
+    is_all = len(in_file) == len(list(_units(disk, path)))
+    if kind == "header" and path != newest:
+        disk.flip_bit(path, choose.randrange(SEGMENT_HEADER_BYTES - 16))
+        return f"rot: the header of {path}"
+    if kind == "file" and path != newest and is_all:
+        disk.lose_file(path)
+        return f"rot: {path} is gone"
+    if kind in {"sector", "zeros", "misdirected"}:
+        start = header.position if kind == "zeros" else header.position // SECTOR * SECTOR
+        stop = start + SECTOR
+        touched = [
+            each
+            for each in _units(disk, path)
+            if each.header.position < stop and each.header.end > start
+        ]
+        if start >= SECTOR and all(each in in_file for each in touched):
+            contents = disk.contents(path)
+            stop = min(stop, len(contents))
+            if kind == "misdirected":
+                # Data meant for another position lands here, with valid checksums.
+                other = choose.randrange(len(contents) // SECTOR) * SECTOR
+                disk.overwrite(path, start, contents[other : other + SECTOR][: stop - start])
+            else:
+                disk.zero(path, start, stop)
+            return f"rot: {kind} at {start} of {path}"
+    position = choose.randrange(header.position, header.end)
+    disk.flip_bit(path, position, choose.randrange(8))
+    return f"rot: a bit at {position} of {path}"
 
 
 def _units(disk: SimDisk, path: str) -> Iterator[_StoredUnit]:
@@ -132,13 +101,10 @@ def _units(disk: SimDisk, path: str) -> Iterator[_StoredUnit]:
         header = read_segment_header(file, sequence=sequence, incarnation=None)
         if header is None:
             return
-        last = header.last_index
         for found in UnitScanner(
             file, seed_of(header.incarnation, sequence), start=SEGMENT_HEADER_BYTES, stop=None
         ):
-            end = found.header.last_index
-            yield _StoredUnit(path, found.header, Index(min(last, end) + 1), max(last, end))
-            last = end
+            yield _StoredUnit(path, found.header)
     finally:
         file.close()
 

@@ -39,6 +39,7 @@ from raftq.host.quiet import QuietGroups
 from raftq.host.repair.coordinator import RepairCoordinator
 from raftq.host.snapshots import passing
 from raftq.host.snapshots.expiry import LogQueueExpiry
+from raftq.host.snapshots.truncation import Truncator
 from raftq.host.transport.tunnels import Tunnels
 from raftq.ids import Index
 from raftq.machine import DuplicateOf, Meta
@@ -79,12 +80,14 @@ from raftq.server.metadata_view import MetadataView
 from raftq.server.standby.skipped import SkippedOffsets
 from raftq.server.subscriptions import coordinator, copies, plan
 from raftq.server.subscriptions.upkeep import SubscriptionUpkeep
+from raftq.sim.checks.redundancy import Redundancy
 from raftq.storage import recovery
 from raftq.storage.kept import writer as kept_writer
 from raftq.storage.kept.lookup import KeptLookup
 from raftq.storage.kept.store import KeptStore
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patches import PatchStore
+from raftq.storage.replay import LogContents
 from raftq.wire.reading import LATEST
 from raftq.worker.pool import ProcessPool
 
@@ -412,6 +415,9 @@ def _without_filters(confirmed: Function, *arguments: Any) -> list[Any]:
     return [spec._replace(filter="") for spec in confirmed(*arguments)]
 
 
+_WITHOUT_DISK_CHECK: Final = Wrap(Redundancy, "_demand", _returns(None))
+"""For a bug that proves another checker, which would never see it because `Redundancy` does first."""
+
 MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # Votes, the candidate's own included, count before they are synced.
     "vote_unsynced": [
@@ -467,6 +473,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "last_batches_skipped": [
         Wrap(PartitionCopy, "finish", _finish_without_batches),
         Wrap(loading, "_check", _returns(())),
+        _WITHOUT_DISK_CHECK,
     ],
     # A new leader starts with full token buckets.
     "refill_on_election": [Wrap(tick, "leader_changed", _refill_all)],
@@ -616,8 +623,16 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "skipped_batches_visible": [Wrap(SkippedOffsets, "of", lambda *_: RangeSet())],
     # The log is never truncated beyond a message that is still needed.
     "release_stops_at_oldest": [Wrap(passing, "choose", _returns(0))],
+    # A follower that installs a snapshot gives up all its entries, and fetches them again.
+    "snapshot_discards_log": [Wrap(LogContents, "may_keep_before", _returns(False))],
+    # A snapshot keeps only the entries that the replica knows to be committed.
+    "unconfirmed_entries_dropped": [Wrap(LogContents, "unconfirmed", lambda *_: {})],
+    # The log is truncated past needed messages while two replicas are down or fetching.
+    "passing_without_majority": [
+        Wrap(Truncator, "_intact_through", lambda _, truncator: truncator._group.raft.last_index)
+    ],
     # A segment is deleted before the kept file, to which its live messages are copied, is synced.
-    "kept_file_unsynced": [Wrap(kept_writer, "wait_for", _returns(()))],
+    "kept_file_unsynced": [Wrap(kept_writer, "wait_for", _returns(())), _WITHOUT_DISK_CHECK],
     # Missing kept files do not count as damage in elections.
     "incomplete_leads": [
         Wrap(RepairCoordinator, "report_damage", lambda mark, it: it.fetcher.is_open and mark(it))

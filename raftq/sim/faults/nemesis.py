@@ -14,9 +14,9 @@ Rules
 
 import itertools
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 
-from raftq.ids import Micros
+from raftq.ids import GroupId, Micros
 from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.faults.clock_jumps import jump_all_clocks
 from raftq.sim.faults.links import LinkFaults
@@ -41,6 +41,11 @@ THAW_MICROS = 1 * MICROS
 
 DURING_CHANGES = ("", "kill", "power_loss", "pause", "isolate_leader", "partition")
 """The second fault that strikes while a lost disk is replaced; "" is none."""
+
+ROLLING_POLL_MICROS = 20_000
+ROLLING_PAUSE_MICROS = (5_000, 50_000, 300_000, 1 * MICROS)
+"""The longest time from a node's return to the next fault. The short ones end while it still fetches."""
+ROLLING_ROT_ONE_IN = 3
 
 Ending = Callable[[], None]
 """Ends a fault; it is called once."""
@@ -241,7 +246,6 @@ class Nemesis:
     def _lose_disk(self, fault: Fault) -> Ending:
         """Wipe a node's disk and replace the node, usually with another fault during the change."""
         node = self._victim()
-        self._loop.record("loses its disk", node)
         self._cluster.replace_disk(node)
         other = self._choose.choice(DURING_CHANGES)
         endings: list[Ending | None] = []
@@ -259,6 +263,53 @@ class Nemesis:
         if other:
             self._loop.call_after(self._choose.randrange(fault.duration), fail)
         return end
+
+    def _rolling_loss(self, fault: Fault) -> Ending:
+        steps = self._roll(fault)
+
+        def step() -> None:
+            if (delay := next(steps, None)) is not None:
+                self._loop.call_after(delay, step)
+
+        step()
+        return steps.close
+
+    def _roll(self, fault: Fault) -> Generator[int, None, None]:
+        """Stop a group's nodes in turn, each until the others have compacted, and then destroy the last one's disk.
+
+        It yields the time to wait before its next step.
+        """
+        cluster, choose = self._cluster, self._choose
+        if not (groups := cluster.queue_groups()):
+            return
+        group = choose.choice(groups)
+        hosts = cluster.hosts_of(group)
+        *away, last = choose.sample(hosts, len(hosts))
+        for node in away:
+            yield from self._outage(node, group, Micros(fault.duration // (len(hosts) + 1)))
+            yield choose.randint(1, choose.choice(ROLLING_PAUSE_MICROS))
+        if away and not choose.randrange(ROLLING_ROT_ONE_IN):
+            survivor = choose.choice(away)
+            self._loop.record(cluster.corrupt(survivor, choose), survivor)
+        while last in self._occupied:
+            yield ROLLING_POLL_MICROS
+        cluster.replace_disk(last)
+
+    def _outage(self, node: str, group: GroupId, longest: Micros) -> Generator[int, None, None]:
+        until = self._loop.now + longest
+        while node in self._occupied:
+            if self._loop.now >= until:
+                return
+            yield ROLLING_POLL_MICROS
+        is_left_behind = self._cluster.watch_compaction(node, group)
+        kind = self._choose.choice(("kill", "power_loss"))
+        self._take(node, Fault(self._loop.now, longest, kind))
+        getattr(self._cluster, kind)(node)
+        try:
+            while self._loop.now < until and not is_left_behind():
+                yield ROLLING_POLL_MICROS
+        finally:
+            self._restart(node)
 
     def _crash_pause(self) -> int:
         return self._choose.randrange(1, CRASH_PAUSE_MICROS_MAX)

@@ -74,16 +74,21 @@ SCALING_KINDS = dict.fromkeys(("join", "drain", "remove"), FaultShape(3, 3 * MIC
 JUMP_ALL = "jump_all"
 """All wall clocks jump together (`clock_jumps.py`). It also works on a single node."""
 
-ALL_KINDS = KINDS | SCALING_KINDS | {JUMP_ALL: FaultShape(2, 500_000, BRIEF_MICROS_MAX)}
+ROLLING_LOSS = "rolling_loss"
+"""Nodes miss a compaction in turn, and then a disk is lost. It needs most of a full-length run."""
+
+ALL_KINDS = (
+    KINDS
+    | SCALING_KINDS
+    | {JUMP_ALL: FaultShape(2, 500_000, BRIEF_MICROS_MAX)}
+    | {ROLLING_LOSS: FaultShape(2, 8 * MICROS, 16 * MICROS)}
+)
 
 SINGLE_NODE_KINDS = (*SCALING_KINDS, JUMP_ALL)
 """The other kinds may need a link between nodes, or a second copy of the data."""
 
 DESTRUCTIVE_KINDS = ("rot", "lose_disk")
-"""A plan has at most one of these kinds and one lost disk, so that a copy of all data survives."""
-
-LOSS = "lose_disk"
-INSTEAD_OF_LOSS = "power_loss"
+"""If a plan draws from both, they share the weight of one."""
 
 
 def draw_plan(
@@ -91,17 +96,19 @@ def draw_plan(
 ) -> list[Fault]:
     """A plan of exactly `faults` faults that are over when the quiet part of `duration` begins."""
     names = tuple(kinds) or tuple(KINDS)
-    if set(DESTRUCTIVE_KINDS) <= set(names):
+    has_both = set(DESTRUCTIVE_KINDS) <= set(names)
+    if has_both:
         left_out = choose.choice(DESTRUCTIVE_KINDS)
         names = tuple(name for name in names if name != left_out)
     weights = [ALL_KINDS[name].weight for name in names]
     end = duration - duration // QUIET_SHARE
     assert end > SETTLE_MICROS, "too short for faults"
     plan = []
-    has_loss = False
+    has_destruction = False
     for drawn in choose.choices(names, weights, k=faults):
-        name = INSTEAD_OF_LOSS if drawn == LOSS and has_loss else drawn
-        has_loss = has_loss or name == LOSS
+        is_further = has_both and has_destruction and drawn in DESTRUCTIVE_KINDS
+        name = choose.choice(DESTRUCTIVE_KINDS) if is_further else drawn
+        has_destruction = has_destruction or name in DESTRUCTIVE_KINDS
         shape = ALL_KINDS[name]
         longest = min(shape.micros_max, end - SETTLE_MICROS)
         length = choose.randint(min(shape.micros_min, longest), longest)

@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from raftq.ids import Micros
+from raftq.ids import GroupId, Micros
 from raftq.sim.environment.network import Fabric
 
 
@@ -57,7 +57,17 @@ class FaultTarget(Protocol):
     def empty_disk(self, node: str) -> None: ...
 
     def replace_disk(self, node: str) -> None:
-        """Restart the node with an empty disk, and request its replacement under the same name."""
+        """Restart the node with an empty disk, and request its replacement under the same name.
+
+        Nothing happens if earlier faults have left the last copy of something on that disk.
+        """
+
+    def queue_groups(self) -> Sequence[GroupId]: ...
+
+    def hosts_of(self, group: GroupId) -> Sequence[str]: ...
+
+    def watch_compaction(self, node: str, group: GroupId) -> Callable[[], bool]:
+        """Return a function that tells whether the node would need a snapshot, had it stopped now."""
 
     def corrupt(self, node: str, choose: random.Random) -> str:
         """Corrupt a file of the node, running or not. Return a description for the trace."""

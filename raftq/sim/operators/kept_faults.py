@@ -2,24 +2,23 @@
 
 Kept files store old messages that are still needed after the Raft log has been truncated past them.
 
-Only one node's files of a group are ever damaged, and only if two other replicas have kept as much.
-So one copy remains even if a disk is lost later.
+The files of any number of nodes may be damaged, as long as some disk still has each needed message.
 """
 
 import asyncio
 import random
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from raftq.host import Group
 from raftq.host.identity import group_directory
-from raftq.ids import GroupId
 from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.environment.disk import SimDisk
 from raftq.storage.kept.format import MANIFEST, file_name
 
 DAMAGE: Final = ("flip", "flip", "zeros", "truncation", "removal", "removal of all")
-OTHER_COPIES: Final = 2
 FAULTS_MAX: Final = 3
 POLL_SECONDS: Final = 0.004
 MANIFEST_ONE_IN: Final = 4
@@ -35,7 +34,6 @@ class KeptFaults:
         self._cluster = cluster
         self._choose = choose
         self._crash = crash
-        self._victims: dict[GroupId, str] = {}
 
     def begin(self, seconds: float) -> None:
         """Inject a few faults within this time."""
@@ -72,7 +70,7 @@ class KeptFaults:
             self._try_crash(node)
 
     async def victim(self) -> tuple[str, Group]:
-        """Wait for a replica whose kept files may be damaged, favouring leaders."""
+        """Wait for a replica that has kept files, favouring leaders."""
         while not (candidates := self._candidates()):  # noqa: ASYNC110
             await asyncio.sleep(10 * POLL_SECONDS)
         leaders = [each for each in candidates if each[1].leading]
@@ -82,39 +80,33 @@ class KeptFaults:
         return [
             (node, replica)
             for node, server in self._cluster.servers.items()
-            for group, replica in server.host.groups.items()
-            if self._victims.get(group, node) == node
-            and replica.log.kept.files.files
-            and self._other_copies(replica) >= OTHER_COPIES
+            for replica in server.host.groups.values()
+            if replica.log.kept.files.files
         ]
 
-    def _other_copies(self, replica: Group) -> int:
-        return sum(
-            other.log.kept.is_complete
-            and other.log.kept.complete_through >= replica.log.compaction.base.index
-            for other in self._cluster.replicas(replica.group).values()
-            if other is not replica
-        )
-
     def damage(self, node: str, replica: Group, kind: str) -> None:
-        cluster, choose = self._cluster, self._choose
+        """Damage the replica's kept files, unless one has the last copy of a message."""
+        choose = self._choose
         names = [*map(file_name, replica.log.kept.files.files), MANIFEST]
         if kind != "removal of all":
             names = [choose.choice(names[:-1]) if choose.randrange(MANIFEST_ONE_IN) else MANIFEST]
-        disk = cluster.machine(node).disk
-        self._victims[replica.group] = node
-        cluster.monitor.kept.corrupted.add(node)
-        self.counters["kept corruptions"] += 1
-        for path in [f"{group_directory(replica.group)}/{name}" for name in names]:
-            if path not in disk.paths() or not (size := len(disk.contents(path))):
-                continue
-            cluster.loop.record(f"rot: {kind} in {path}", node)
-            position = choose.randrange(size)
-            if kind == "flip":
-                disk.flip_bit(path, position, choose.randrange(8))
-            elif kind == "zeros":
-                disk.zero(path, position, choose.randint(position + 1, size))
-            elif kind == "truncation":
-                disk.truncate(path, position)
-            else:
-                disk.lose_file(path)
+        paths = [f"{group_directory(replica.group)}/{name}" for name in names]
+        if done := self._cluster.damage(node, partial(_damage_files, paths, kind), choose):
+            self._cluster.loop.record(done, node)
+            self.counters["kept corruptions"] += 1
+
+
+def _damage_files(paths: list[str], kind: str, disk: SimDisk, choose: random.Random) -> str:
+    for path in paths:
+        if path not in disk.paths() or not (size := len(disk.contents(path))):
+            continue
+        position = choose.randrange(size)
+        if kind == "flip":
+            disk.flip_bit(path, position, choose.randrange(8))
+        elif kind == "zeros":
+            disk.zero(path, position, choose.randint(position + 1, size))
+        elif kind == "truncation":
+            disk.truncate(path, position)
+        else:
+            disk.lose_file(path)
+    return f"rot: {kind} in {', '.join(paths)}"

@@ -57,13 +57,13 @@ class Scaler:
             kind = self._pending.popleft()
             self._crashes_left = CRASHES_PER_CHANGE
             await (self._join() if kind == "join" else self._vacate(client, kind))
-            await _retry(client.cluster.rebalance)
+            await retry_change(client.cluster.rebalance)
             while not self._pending:
                 try:
-                    await _retry(client.cluster.wait)
+                    await retry_change(client.cluster.wait)
                     break
                 except MoveFailed:  # A fault has cancelled a move, or left a group out.
-                    await _retry(client.cluster.rebalance)
+                    await retry_change(client.cluster.rebalance)
         self._is_busy = False
         await client.close()
 
@@ -88,14 +88,14 @@ class Scaler:
         if kind == "remove":
             cluster.removing.add(name)
         act = client.cluster.remove if kind == "remove" else client.cluster.drain
-        await _retry(partial(act, name))
+        await retry_change(partial(act, name))
         if kind == "remove" or self._choose.randrange(2):
-            await _retry(partial(client.cluster.wait, name))
+            await retry_change(partial(client.cluster.wait, name))
             self.counters["nodes removed" if kind == "remove" else "nodes drained"] += 1
         else:
             await asyncio.sleep(self._choose.random())
         if kind == "drain":
-            await _retry(partial(client.cluster.drain, name, cancel=True))
+            await retry_change(partial(client.cluster.drain, name, cancel=True))
 
     def _poll_steps(self) -> None:
         """Occasionally crash a node right after it has completed a step of a change."""
@@ -135,7 +135,7 @@ def _stages(server: Node) -> dict[str, object]:
     }
 
 
-async def _retry(call: Callable[[], Awaitable[object]]) -> None:
+async def retry_change(call: Callable[[], Awaitable[object]]) -> None:
     """Retry until it succeeds: a change is refused as unsafe while faults last."""
     while True:
         try:
