@@ -272,6 +272,7 @@ def test_an_error_at_the_start_changes_nothing(part):
 
 
 @CLUSTERS
+@pytest.mark.soak_cases("three")
 def test_an_unreadable_end_of_the_log_is_no_torn_tail(names, bad_sectors):
     with with_orders(*names) as world:
         for name in names:
@@ -323,6 +324,7 @@ def flip_snapshots(disk, count):
         disk.flip_bit(path, len(disk.contents(path)) - 30)
 
 
+@pytest.mark.soak_cases("newest")
 @pytest.mark.parametrize("fault", ["newest", "all", "read error"])
 def test_a_rejected_snapshot_is_replaced_in_an_idle_group(fault, caplog):
     with World(groups=1, tuning=TUNING) as world:

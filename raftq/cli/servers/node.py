@@ -312,6 +312,11 @@ def make_node(settings: NodeSettings, admin_password: str | None = None) -> Node
 
 def _problem(error: OSError, node: Node) -> str:
     """Explain why a node could not use its data directory or an address, and what to do."""
+    if error.errno == errno.EIO:
+        return (
+            f"the disk of its data directory {node.data} fails ({error.strerror}); check the disk, "
+            "and start the node again"
+        )
     if error.filename is not None or error.errno == errno.ENOSPC:
         return (
             f"it cannot write its data directory {node.data} ({error.strerror}); make it "

@@ -190,8 +190,6 @@ class Reconciler:
                     is_changing = self._offers.advance(machine, self._report)
                     is_changing |= self._replicas.drop_moved(machine)
                     is_changing |= self._reconcile_replicas(machine)
-                if self._context.stopped:
-                    return
                 self._reconcile_cluster(machine)
                 for group in list(self._context.host.groups.values()):
                     if group.leading:
@@ -299,8 +297,6 @@ class Reconciler:
                 fresh.append(replica)
             elif not self._replicas.run(replica):
                 self._report_lost(replica)
-            if self._context.stopped:  # The replica cannot be read.
-                return False
         if fresh:
             self._replicas.run_later(fresh, self._disk_work_ended)
         elif plain := list(filter(self._replicas.is_plain, work.create)):

@@ -114,4 +114,10 @@ class LogOpener:
         if self._is_led(group) or any(peer not in connected for peer in peers):
             failed.connected_since = now
         elif now - failed.connected_since >= UNREADABLE_EXIT_MICROS:
-            self._fail(unreadable_error(group, str(UnreadableLogError(failed.read))))
+            error = unreadable_error(group, str(UnreadableLogError(failed.read)))
+            # Not at once, because the caller goes on to use the disk.
+            self._context.loop.call_soon(self._stop, error)
+
+    def _stop(self, error: OSError) -> None:
+        if not self._context.stopped:
+            self._fail(error)
