@@ -241,9 +241,18 @@ class LogRecovery:
 
     def _check_newest_segment(self, walk: SegmentWalk) -> None:
         """Detect a missing newest segment: an index file proves that a later segment existed."""
-        sealed = [sequence_of(name) or 0 for name in self._all_names if is_index(name)]
-        if sealed and max(sealed) >= max(self._names, default=0):
-            walk.amnesia.append(f"the segment that continued segment {max(sealed)} is missing")
+        indexed = (sequence_of(name) or 0 for name in self._all_names if is_index(name))
+        sealed = max(indexed, default=0)
+        if not sealed:
+            return
+        # A blank spare was prepared for a later segment, and is not the one that followed.
+        later = (
+            sequence
+            for sequence, name in self._names.items()
+            if sequence > sealed and not (is_spare(name) and is_blank(self._files[sequence]))
+        )
+        if not any(later):
+            walk.amnesia.append(f"the segment that continued segment {sealed} is missing")
 
     def _restore_base(self) -> None:
         """If the first unit is lost, read the initial membership from the `members` file."""
