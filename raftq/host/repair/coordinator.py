@@ -216,6 +216,12 @@ class RepairCoordinator:
                 "count towards the quorum; it is replaced once the group has a leader (if a "
                 "majority is in this state: raftq cluster recover)"
             )
+        if len(group.nodes) == 1 and (self.needs_snapshot or log.holes or self._kept_fetcher.lacks):
+            detail = self._kept_fetcher.lacks or "".join(log.damage[-1:])
+            return (
+                f"the group's only replica is damaged ({detail}); if that lasts, stop the node and "
+                "run: raftq cluster recover --data DIR"
+            )
         if self.needs_snapshot:
             return "its snapshot is lost and is being fetched from the other replicas"
         if log.holes:
