@@ -97,6 +97,8 @@ class EntrySearch:
         """The chain hashes that snapshots and commit marks vouch for."""
         self.term = Term(0)
         """The highest term that the replica has recorded."""
+        self.newest_segment = 0
+        """The highest sequence of a file with a segment header or a unit."""
         self.has_units_after_damage = False
         """Whether the newest segment has a valid unit after an invalid one, which no kill can leave."""
         segments = [name for name in names if is_segment(name) or is_spare(name)]
@@ -131,6 +133,7 @@ class EntrySearch:
         start = read_segment_header(file, sequence=sequence, incarnation=self._incarnation)
         if start is not None:
             self._continue_after(start.last_index, start.last_chain)
+            self.newest_segment = sequence
             self.has_units_after_damage = False
         seed = seed_of(self._incarnation, sequence)
         scanner = UnitScanner(file, seed, start=SEGMENT_HEADER_BYTES, stop=None)
@@ -148,6 +151,7 @@ class EntrySearch:
             else:
                 self._take_unit(name, body_position, body)
             self._note_header(header)
+            self.newest_segment = sequence
             valid_to = header.end
         if scanner.garbage:
             self._search_damage(name, file, valid_to + UNIT_HEADER_BYTES, file.size())

@@ -31,6 +31,7 @@ from raftq.storage.entry_search import EntryCopy, EntrySearch
 from raftq.storage.offline import OfflineFile
 from raftq.storage.reader import read_replica
 from raftq.storage.recovery import MEMBERS
+from raftq.storage.segment import is_index, sequence_of
 from raftq.storage.snapshots import body_slices, index_of, read_header, snapshot_name
 from raftq.storage.walk import Condition
 
@@ -62,8 +63,12 @@ class SalvagedLog:
             chains={meta.index: meta.chain for meta in (stored.base, *snapshots)},
             replayed_after=self.snapshot.index,
         )
+        sealed = [sequence_of(name) or 0 for name in self.names if is_index(name)]
+        self.has_lost_newest_segment = bool(sealed) and max(sealed) >= search.newest_segment
+        """Whether an index file shows that a later segment existed."""
         is_torn_inside = stored.tail_cut and search.has_units_after_damage
-        self._is_sound = stored.condition is Condition.OK and not is_torn_inside
+        has_lost_tail = self.has_lost_newest_segment or is_torn_inside
+        self._is_sound = stored.condition is Condition.OK and not has_lost_tail
         self.confirmed = self._confirm(snapshots)
         """By index. A damaged entry is listed too, because some of its batches may be intact."""
         self.last = self._last_replayable()

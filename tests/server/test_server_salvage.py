@@ -14,7 +14,8 @@ from raftq.host.tuning import Tuning
 from raftq.server.replicas import manifest, recover
 from raftq.server.replicas.survivors import SurvivorReport, share_of
 from raftq.sim.environment.disk import SimulatedCrash
-from raftq.storage.kept.format import file_name
+from raftq.storage.kept.format import TABLE_ROW_BYTES, file_name, read_rows
+from raftq.storage.segment import spare_name
 from raftq.storage.sizes import Sizes
 
 BACKLOG = Tuning(
@@ -147,6 +148,27 @@ def test_a_start_does_not_make_the_loss_of_the_newest_segments_worse(starts):
         expect_orders(world, kept)
 
 
+@pytest.mark.parametrize("starts", [False, True])
+def test_a_spare_does_not_hide_the_loss_of_the_newest_segment(starts):
+    """The segment before it has the snapshot's entry, so only its index file shows the loss."""
+    with backlog().copy() as world:
+        disk = world.machines["n1"].disk
+        newest, _ = find_body(disk, ORDERS[-1])
+        kept = [body for body in ORDERS if find_body(disk, body)[0] < newest]
+        disk.lose_file(newest)
+        restore(disk, {f"group-1/{spare_name(99)}": bytes(4096)})
+        assert len(kept) > 80
+        if starts:
+            world.start()
+            world.run(3)
+            assert not world.group("n1", 1).raft.may_vote
+            world.kill("n1")
+        _, report = force(world, "n1")
+        assert report.condition == "amnesiac"
+        world.start()
+        expect_orders(world, kept)
+
+
 def test_a_recovered_replica_survives_the_loss_of_either_snapshot():
     for choose in min, max:
         with backlog().copy() as world:
@@ -195,6 +217,26 @@ def test_an_unlisted_kept_file_supplies_what_a_listed_one_has_lost():
         assert not manifest.moved_aside(disk), "the log is sound, so it needs no copy"
         world.start()
         world.carry_out(check_all_is_there)
+
+
+def test_a_kept_piece_without_gaps_does_not_need_its_table():
+    async def check(client):
+        read = [each.body async for each in client.reader("events", start=first, follow=False)]
+        assert read == EVENTS[first:]
+
+    with aged().copy() as world:
+        disk = world.machines["n1"].disk
+        path, position = find(disk, EVENTS[20])
+        pieces = read_rows(disk.open(path), 0).pieces
+        piece = max((each for each in pieces if each.position < position), key=lambda p: p.position)
+        # The table and the first batch.
+        disk.zero(path, piece.position, piece.position + piece.batches * TABLE_ROW_BYTES + 20)
+        _, report = force(world, "n1", accepts_loss=True)
+        first = piece.start + 1
+        assert offsets(report.losses.ranges) == [(piece.start, first)]
+        assert piece.batches > 2
+        world.start()
+        world.carry_out(check)
 
 
 def test_a_recovery_that_does_not_fit_changes_nothing():
@@ -249,6 +291,14 @@ def test_a_power_cut_anywhere_in_a_copy_gives_the_same_log():
             assert log_of(disk) == expected
         world.start()
         expect_orders(world, without(5))
+
+
+def test_a_single_server_says_how_to_recover():
+    with backlog().copy() as world:
+        destroy(world.machines["n1"].disk, 95)
+        world.start()
+        world.run(3)
+        assert "raftq cluster recover" in world.group("n1", 1).maintenance.repair.health
 
 
 def test_a_gap_in_the_metadata_log_is_listed():

@@ -175,7 +175,10 @@ class Inspection:
         history = log.memberships()
         _, membership = history[-1]
         is_amnesiac = stored.condition is Condition.AMNESIAC or manifest.AMNESIAC in log.names
+        is_amnesiac |= log.has_lost_newest_segment
         gaps = [f"entries {first} to {last} are lost here" for first, last in log.gaps()]
+        if log.has_lost_newest_segment:
+            gaps.append(f"its newest segment is missing, with any entries after {log.known_index}")
         report = ReplicaReport(
             group=group,
             replica=replica,

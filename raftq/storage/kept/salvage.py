@@ -10,8 +10,10 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from raftq import batch
 from raftq.env import Disk
-from raftq.errors import Corrupted
+from raftq.errors import Corrupted, RaftqError
+from raftq.ids import Index, Offset
 from raftq.limits import MIB
 from raftq.storage.bit_flips import correct_bit
 from raftq.storage.entry_search import read_around_errors
@@ -23,6 +25,8 @@ from raftq.storage.reading import StoredBatch
 from raftq.storage.small_file import TEMPORARY
 
 _FILE_BYTES: Final = 16 * MIB
+_PAYLOAD_BYTES: Final = slice(12, 16)
+"""That field of a batch's header."""
 
 
 class _FileInMemory:
@@ -44,6 +48,9 @@ def intact_batches(stored: OfflineFile, number: int) -> Iterator[tuple[Placement
     file = _FileInMemory(stored)
     for piece in _pieces(file, number):
         table = _table(file, piece)
+        if table is None:
+            yield from ((piece.key, found) for found in _without_table(file, piece))
+            continue
         for row, position in enumerate(table.positions):
             data = file.read(position, table.lengths[row])
             if xxh3_64_intdigest(data) == table.checksums[row]:
@@ -66,7 +73,7 @@ def _pieces(file: _FileInMemory, number: int) -> list[KeptPiece]:
     return pieces
 
 
-def _table(file: _FileInMemory, piece: KeptPiece) -> PieceTable:
+def _table(file: _FileInMemory, piece: KeptPiece) -> PieceTable | None:
     data = bytearray(file.read(piece.position, piece.batches * formats.TABLE_ROW_BYTES))
 
     def is_valid() -> bool:
@@ -74,7 +81,48 @@ def _table(file: _FileInMemory, piece: KeptPiece) -> PieceTable:
 
     if not is_valid():
         correct_bit(data, range(len(data)), is_valid, cost_bytes=len(data))
-    return formats.decode_table(piece, bytes(data)) or PieceTable()
+    return formats.decode_table(piece, bytes(data))
+
+
+def _without_table(file: _FileInMemory, piece: KeptPiece) -> list[StoredBatch]:
+    """Find the batches of a piece that has every offset of its range, by counting from both its ends.
+
+    Their entries are unknown, and they get the publish time of the newest.
+    """
+    if piece.messages != piece.stop - piece.start:
+        return []
+    data = file.read(piece.position + piece.batches * formats.TABLE_ROW_BYTES, piece.size)
+    # The end and the message count of each batch that verifies.
+    by_start: dict[int, tuple[int, int]] = {}
+    start = data.find(batch.MAGIC)
+    while start >= 0:
+        stop = start + 1
+        with suppress(RaftqError):
+            payload_bytes = int.from_bytes(
+                data[start : start + batch.HEADER_BYTES][_PAYLOAD_BYTES], "little"
+            )
+            size = batch.HEADER_BYTES + payload_bytes
+            header = batch.verify_checksum(data[start : start + size])
+            if (header.queue, header.partition) == (piece.queue, piece.partition):
+                stop = start + size
+                by_start[start] = (stop, header.count)
+        start = data.find(batch.MAGIC, stop)
+    bases: dict[int, int] = {}
+    position, offset = 0, int(piece.start)
+    while position in by_start:
+        bases[position] = offset
+        position, count = by_start[position]
+        offset += count
+    position, offset = len(data), piece.stop
+    for start, (stop, count) in reversed(by_start.items()):
+        if stop == position:
+            position, offset = start, offset - count
+            bases[start] = offset
+    return [
+        StoredBatch(Offset(bases[start]), count, Index(0), piece.newest, data[start:stop])
+        for start, (stop, count) in by_start.items()
+        if start in bases
+    ]
 
 
 def write_files(
@@ -87,12 +135,12 @@ def write_files(
     files: list[KeptFile] = []
     builders: dict[PlacementKey, list[PieceBuilder]] = {}
     size = 0
-    for key, batch in batches:
+    for key, stored in batches:
         pieces = builders.setdefault(key, [])
-        if not pieces or not _continues(pieces[-1], batch):
+        if not pieces or not _continues(pieces[-1], stored):
             pieces.append(PieceBuilder(key))
-        pieces[-1].add(batch)
-        size += len(batch.data) + formats.TABLE_ROW_BYTES
+        pieces[-1].add(stored)
+        size += len(stored.data) + formats.TABLE_ROW_BYTES
         if size >= _FILE_BYTES:
             files.append(_write_file(disk, directory, first_number + len(files), builders.values()))
             builders, size = {}, 0
@@ -101,9 +149,9 @@ def write_files(
     return files
 
 
-def _continues(piece: PieceBuilder, batch: StoredBatch) -> bool:
-    has_room = piece.batches < PIECE_BATCHES and piece.size + len(batch.data) <= PIECE_BYTES
-    return has_room and batch.base_offset >= piece.stop
+def _continues(piece: PieceBuilder, stored: StoredBatch) -> bool:
+    has_room = piece.batches < PIECE_BATCHES and piece.size + len(stored.data) <= PIECE_BYTES
+    return has_room and stored.base_offset >= piece.stop
 
 
 def _write_file(
