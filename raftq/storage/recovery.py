@@ -243,15 +243,14 @@ class LogRecovery:
         """Detect a missing newest segment: an index file proves that a later segment existed."""
         indexed = (sequence_of(name) or 0 for name in self._all_names if is_index(name))
         sealed = max(indexed, default=0)
-        if not sealed:
-            return
-        # A blank spare was prepared for a later segment, and is not the one that followed.
-        later = (
-            sequence
+        # A power loss may undo the rename and the first write of the next segment. Any later blank spare
+        # was prepared for a segment after that one.
+        has_successor = any(
+            sequence == sealed + 1 or not (is_spare(name) and is_blank(self._files[sequence]))
             for sequence, name in self._names.items()
-            if sequence > sealed and not (is_spare(name) and is_blank(self._files[sequence]))
+            if sequence > sealed
         )
-        if not any(later):
+        if sealed and not has_successor:
             walk.amnesia.append(f"the segment that continued segment {sealed} is missing")
 
     def _restore_base(self) -> None:

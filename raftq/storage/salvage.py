@@ -31,7 +31,7 @@ from raftq.storage.entry_search import EntryCopy, EntrySearch
 from raftq.storage.offline import OfflineFile
 from raftq.storage.reader import read_replica
 from raftq.storage.recovery import MEMBERS
-from raftq.storage.segment import is_index, sequence_of
+from raftq.storage.segment import is_index, is_segment, segment_name, sequence_of, spare_name
 from raftq.storage.snapshots import body_slices, index_of, read_header, snapshot_name
 from raftq.storage.walk import Condition
 
@@ -63,9 +63,7 @@ class SalvagedLog:
             chains={meta.index: meta.chain for meta in (stored.base, *snapshots)},
             replayed_after=self.snapshot.index,
         )
-        sealed = [sequence_of(name) or 0 for name in self.names if is_index(name)]
-        self.has_lost_newest_segment = bool(sealed) and max(sealed) >= search.newest_segment
-        """Whether an index file shows that a later segment existed."""
+        self.has_lost_newest_segment = self._has_lost_newest_segment()
         is_torn_inside = stored.tail_cut and search.has_units_after_damage
         has_lost_tail = self.has_lost_newest_segment or is_torn_inside
         self._is_sound = stored.condition is Condition.OK and not has_lost_tail
@@ -123,6 +121,15 @@ class SalvagedLog:
             if index > expected:
                 yield expected, index - 1
             expected = max(expected, index + 1)
+
+    def _has_lost_newest_segment(self) -> bool:
+        """Whether an index file shows that a later segment existed, as in `recovery.py`."""
+        sealed = max((sequence_of(name) or 0 for name in self.names if is_index(name)), default=0)
+        has_successor = self._search.newest_segment > sealed or any(
+            name == spare_name(sealed + 1) or (is_segment(name) and name > segment_name(sealed))
+            for name in self.names
+        )
+        return sealed > 0 and not has_successor
 
     def _first_membership(self) -> Membership:
         with suppress(Corrupted, OSError):

@@ -473,7 +473,11 @@ def _show(name: str, replicas: list[ReplicaReport], aside: list[str], plan: _Rec
     if plan.groups or plan.rejoins:
         scope = _REJOIN if plan.rejoins else _WHOLE if METADATA_GROUP in plan.groups else _SINGLE
         print_text("")
-        for warning in (_LOST, _UNMARKED, *(() if plan.sources else (_CHOICE,)), scope):
+        # A group's only replica has no survivors to compare, and no lost nodes to replace.
+        has_peers = any(len(held.membership.members()) > 1 for held in replicas)
+        choice = [_CHOICE] if has_peers and not plan.sources else []
+        scopes = [scope] if has_peers or scope != _SINGLE else []
+        for warning in (_LOST, _UNMARKED, *choice, *scopes):
             print_text(f"- {warning}")
 
 
