@@ -173,6 +173,13 @@ class PatchStore:
 
     def joins_after(self, last: Index, chain: bytes) -> bool:
         """Whether the log after `last` follows from this chain value."""
+        return self._follows(last, chain) is True
+
+    def contradicts(self, last: Index, chain: bytes) -> bool:
+        """Whether the log after `last` can be read, and does not follow from this chain value."""
+        return self._follows(last, chain) is False
+
+    def _follows(self, last: Index, chain: bytes) -> bool | None:
         if last == self._end.newest.last_index:
             return chain == self._end.newest.last_chain
         if (known := self._contents.known_chains.get(last)) is not None:
@@ -180,8 +187,8 @@ class PatchStore:
         try:
             entry = self._end.pending.get(Index(last + 1)) or self._files.entry(Index(last + 1))
         except Corrupted:
-            return False
-        return entry is not None and verify(entry, chain)
+            return None
+        return None if entry is None else verify(entry, chain)
 
     def joins_before(self, first: Index, previous: bytes) -> bool:
         """Whether `previous` agrees with the chain value before `first`, if that is known."""

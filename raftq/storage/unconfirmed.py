@@ -4,6 +4,7 @@ They are in the log's segments, but not in the log. Repair treats them like a pe
 they end in the value of the hash chain from which the log continues.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
@@ -15,8 +16,8 @@ from raftq.storage.patch import Patch
 from raftq.storage.reading import LogFiles
 from raftq.storage.replay import LogContents
 
-READ_ATTEMPTS: Final = 12
-"""A read error may pass, and the entry may be one of two copies. Repair's pauses spread these over minutes."""
+STUCK_ROUNDS_MAX: Final = 12
+"""A read error may pass, and the entry may be one of two copies. The pauses between rounds add up to minutes."""
 
 
 class UnconfirmedEntries:
@@ -25,7 +26,7 @@ class UnconfirmedEntries:
     def __init__(self, contents: LogContents, files: LogFiles) -> None:
         self._contents = contents
         self._files = files
-        self._failed_reads = 0
+        self._stuck_rounds: Counter[Index] = Counter()
         self._has_read_failed = False
 
     def readable(self) -> Iterator[Entry]:
@@ -38,16 +39,29 @@ class UnconfirmedEntries:
         """A chain of about `max_bytes` that ends with the unconfirmed entry `last`; None if there is none.
 
         An entry that cannot be verified is given up. Otherwise `await_repair` would hold up truncation for ever.
+        After a read error it stays, because that may pass.
         """
-        if not any(last in reset.unconfirmed for reset in self._contents.keeping_resets):
+        if not self._has(last):
             return None
         self._has_read_failed = False
         chunk = self._read_back_from(last, max_bytes)
-        is_unreadable = chunk is None and self._has_read_failed
-        self._failed_reads = self._failed_reads + 1 if is_unreadable else 0
-        if chunk is None and not 0 < self._failed_reads < READ_ATTEMPTS:
+        if chunk is None and not self._has_read_failed:
             self.discard(last)
         return chunk
+
+    def note_stuck(self, last: Index) -> None:
+        """Count a round of repair in which the entry `last` stayed unconfirmed, and give it up after many.
+
+        Call it only while another replica leads, and therefore has the entry's messages.
+        """
+        if self._has(last):
+            self._stuck_rounds[last] += 1
+            if self._stuck_rounds[last] >= STUCK_ROUNDS_MAX:
+                del self._stuck_rounds[last]
+                self.discard(last)
+
+    def _has(self, index: Index) -> bool:
+        return any(index in reset.unconfirmed for reset in self._contents.keeping_resets)
 
     def _read_back_from(self, last: Index, max_bytes: int) -> Patch | None:
         locations = self._contents.unconfirmed()
@@ -92,7 +106,10 @@ class UnconfirmedEntries:
         try:
             return self._files.chain(index)
         except Corrupted:
-            return None
+            # That entry is damaged or unreadable, which says nothing about the next.
+            known = self._contents.known_chains.get(index)
+            self._has_read_failed |= known is None
+            return known
 
     def _read(self, location: FileLocation | None) -> Entry | None:
         if location is None:

@@ -1,13 +1,16 @@
 """Followers that were down across compactions keep their messages, so two survivors of three have them all."""
 
+import errno
 from dataclasses import replace
 
 import pytest
 from support.kept_files import TUNING
 from support.server_world import World
 
+from raftq.host.repair import fetch
 from raftq.host.repair.serve import RepairServer
 from raftq.host.snapshots.truncation import truncation_point
+from raftq.sim.environment.disk import SimFile
 
 # With enough rows and a backlog that is large beside the jobs, compaction packs the jobs. Otherwise it passes the backlog.
 COMPACTIONS = {"packing": (replace(TUNING, live_batches=10_000), 40), "passing": (TUNING, 2)}
@@ -66,9 +69,16 @@ class Outages:
         self.world.until(lambda: self.world.group(name, 1).log.installed_index)
         self.world.run(1)
 
-    def lose_leader_and_drain(self):
+    def lose_leader(self):
         self.world.kill(self.leader)
         self.withheld.clear()
+        for name in self.world.nodes:  # Their pauses have grown while no peer served them.
+            fetcher = self.world.group(name, 1).maintenance.repair.fetcher
+            fetcher._pauses = fetch._BACKOFF_MICROS.pauses()
+
+    def lose_leader_and_drain(self):
+        if self.leader in self.world.nodes:
+            self.lose_leader()
 
         async def drain(client):
             received = []
@@ -83,6 +93,18 @@ class Outages:
         )
         self.world.carry_out(drain)
         assert not self.world.failures
+
+
+def fail_reads_of(body, monkeypatch):
+    real = SimFile.read
+
+    def read(file, position, length):
+        data = real(file, position, length)
+        if body in data:
+            raise OSError(errno.EIO, "Input/output error")
+        return data
+
+    monkeypatch.setattr(SimFile, "read", read)
 
 
 @pytest.mark.parametrize("compaction", COMPACTIONS)
@@ -108,15 +130,16 @@ def test_two_survivors_that_each_lack_a_stretch_serve_everything(monkeypatch, co
         outages.lose_leader_and_drain()
 
 
-@pytest.mark.parametrize("compaction", COMPACTIONS)
-def test_a_message_whose_commit_its_only_follower_never_learned_survives(monkeypatch, compaction):
+@pytest.mark.parametrize(("compaction", "has_read_errors"), [("packing", False), ("passing", True)])
+def test_a_message_whose_commit_its_only_follower_never_learned_survives(
+    monkeypatch, compaction, has_read_errors
+):
     tuning, backlog = COMPACTIONS[compaction]
     with World(groups=1, tuning=tuning) as world:
         outages = Outages(world, monkeypatch, backlog)
         outages.withheld.update(world.names)
         world.kill(outages.first)
         outages.pass_jobs()
-        point = truncation_point(world.group(outages.leader, 1).machine)
 
         async def send_and_cut_power(client):
             await outages.send(client)
@@ -124,12 +147,21 @@ def test_a_message_whose_commit_its_only_follower_never_learned_survives(monkeyp
             world.loop.call_soon(world.machines[outages.second].power_loss)
 
         world.carry_out(send_and_cut_power)
+        # Or the first follower would get that message as an entry after its snapshot.
+        leader = world.group(outages.leader, 1)
+        world.machines[outages.leader].process.call(leader.snapshotter.take_now)
+        acknowledged = leader.applied_index
         outages.come_back(outages.first)
         outages.pass_jobs()
-        assert truncation_point(world.group(outages.leader, 1).machine) == point
+        assert truncation_point(leader.machine) < acknowledged
         outages.come_back(outages.second)
         unconfirmed = world.group(outages.second, 1).log.unconfirmed_entries()
         assert any(outages.sent[-7] in b"".join(entry.vectors) for entry in unconfirmed)
+        if has_read_errors:
+            outages.lose_leader()
+            with monkeypatch.context() as patch:
+                fail_reads_of(outages.sent[-7], patch)
+                world.run(12)
         outages.lose_leader_and_drain()
 
 

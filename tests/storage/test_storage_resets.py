@@ -12,7 +12,7 @@ from raftq.raft.ready import SnapshotMeta
 from raftq.storage.group_log import Condition, suffix
 from raftq.storage.index import EntryIndex
 from raftq.storage.reader import read_replica
-from raftq.storage.unconfirmed import READ_ATTEMPTS
+from raftq.storage.unconfirmed import STUCK_ROUNDS_MAX
 
 
 def follower(count: int, *, keeps_history: bool = True) -> World:
@@ -393,9 +393,10 @@ def test_an_unconfirmed_entry_that_cannot_be_verified_holds_up_no_truncation(pee
         world.disk.flip_bit(path, world.disk.contents(path).index(batch(29)) + 200)
     else:
         world.disk.unreadable.add(path)
-    for _ in range(1 if fault == "corrupted" else READ_ATTEMPTS):
+    for _ in range(1 if fault == "corrupted" else STUCK_ROUNDS_MAX):
         assert unconfirmed.await_repair(30, 30)
         assert unconfirmed.ending_at(30, 1 << 20) is None
+        unconfirmed.note_stuck(30)
     assert not unconfirmed.await_repair(30, 30)
 
 

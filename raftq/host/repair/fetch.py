@@ -29,7 +29,7 @@ Rules:
 7. The Raft core reads the configuration and the last entry only when it starts. If the repair restores
    one of them, the core must be replaced (`coordinator.py`).
 8. This replica's unconfirmed entries, which a snapshot has set aside (`storage/resets.py`), are tried before
-   a peer's. The peers may lack them.
+   a peer's. The peers may lack them, so read errors make it give one up only while another replica leads.
 9. History from before a snapshot is not fetched into the last half of the disk's reserve. Compaction needs
    that space to free more. A group without a leader is exempt: it frees nothing until a replica is complete.
 """
@@ -270,6 +270,8 @@ class RepairFetcher:
             self._lacking.clear()
             self._write_patch()
         else:
+            if self._group.raft.leader not in {NOBODY, self._group.replica}:
+                self._group.log.unconfirmed.note_stuck(hole.last)
             self._stuck.add(hole.last)
             self._hole = None
             self._lacking.clear()
@@ -282,7 +284,8 @@ class RepairFetcher:
         chunk = unconfirmed.ending_at(last, PATCH_BYTES_MAX)
         if chunk is None or self._joins(chunk):
             return chunk
-        unconfirmed.discard(last)
+        if self._chunks or self._group.log.patches.contradicts(last, chunk.entries[-1].chain):
+            unconfirmed.discard(last)
         return None
 
     def _joins(self, chunk: Patch) -> bool:
