@@ -88,7 +88,13 @@ class RaftLog:
     def _position(self, index: Index) -> EntryMetadata:
         """Read an entry's metadata from the reader. Raises: Corrupted."""
         reader = self._reader
-        term, link, log_time = reader.term(index), reader.chain(index), reader.log_time(index)
+        term, link = reader.term(index), reader.chain(index)
+        try:
+            log_time = reader.log_time(index)
+        except Corrupted:
+            # An earlier time will do for a follower, and a damaged replica does not lead.
+            self.note_damage(index)
+            log_time = self._floor.log_time
         if term is None or link is None or log_time is None:
             raise Corrupted(f"the log has no metadata for its entry {index}")
         return EntryMetadata(index, term, link, log_time)
@@ -264,10 +270,12 @@ class RaftLog:
     def truncate(self, index: Index) -> None:
         """Tail truncation: discard the entries from `index` on."""
         assert self.floor < index <= self.last_index
+        offset = index - self._start
+        # This comes first, so that a failed read leaves the log as it was.
+        base = self._before(index) if offset < 0 else self._base
         if index < self.unwritten:
             self.truncate_from = min(self.truncate_from or index, index)
             self.unwritten = index
-        offset = index - self._start
         if offset > 0:
             for entry in self._window[offset:]:
                 self._bytes -= entry.size + ENTRY_OVERHEAD_BYTES
@@ -277,7 +285,7 @@ class RaftLog:
             self.last_chain, self.last_log_time = last.chain, last.log_time
         else:
             unwritten = self.unwritten
-            self._begin_after(self._base if offset == 0 else self._before(index))
+            self._begin_after(base)
             self.unwritten = unwritten
         while self._memberships[-1][0] >= index:
             self._memberships.pop()

@@ -356,7 +356,8 @@ class GroupLog(LogWriter):
         while index > self._contents.entries.first_index:
             try:
                 found = self._files.log_time(index)
-            except UnreadableEntry:
+            except UnreadableEntry as error:
+                self._damage.lose_unreadable(index, index, str(error))
                 raise
             except Corrupted:
                 found = None

@@ -13,6 +13,7 @@ from raftq.host.repair import rereader
 from raftq.server.replicas import opening
 from raftq.sim.environment.disk import SimDisk, SimFile
 from raftq.storage.group_log import Condition
+from raftq.storage.snapshots import SnapshotWriter
 
 CLUSTERS = pytest.mark.parametrize("names", [("n1",), NAMES], ids=["one", "three"])
 ORDERS = [b"order %03d " % number * 200 for number in range(90)]
@@ -249,6 +250,29 @@ def test_unreadable_entries_are_not_compacted_away_on_all_nodes():
         world.carry_out(check_all_is_there)
 
 
+def test_an_error_just_after_a_repair_of_the_last_entry_passes(monkeypatch):
+    with with_orders() as world:
+        group, disk = world.group("n1", 1), world.machines["n1"].disk
+        repair, last = group.maintenance.repair, group.log.last_index
+        repaired = repair.repaired
+
+        def fail_again(**options):
+            monkeypatch.setattr(repair, "repaired", repaired)
+            disk.unreadable.add("group-1/")
+            repaired(**options)
+
+        monkeypatch.setattr(repair, "repaired", fail_again)
+        log_time = group.raft.log.last_log_time
+        disk.flip_bit(*locate(disk, ORDERS[-1])[1:])
+        world.machines["n1"].process.call(group.log.record_damage, last, last, "a flipped bit")
+        world.until(lambda: disk.unreadable)
+        world.run(1)
+        assert not world.failures
+        disk.unreadable.clear()
+        wait_until_healthy(world)
+        assert group.raft.log.last_log_time >= log_time
+
+
 # --- At the start -------------------------------------------------------------------------------
 
 
@@ -350,6 +374,30 @@ def test_a_rejected_snapshot_is_replaced_in_an_idle_group(fault, caplog):
         assert not log.lost_snapshot
         assert caplog.text.count("snapshot not received") <= 2
         assert ("snapshot is damaged" in caplog.text) == (fault != "read error")
+
+
+def test_an_error_while_a_received_snapshot_is_loaded_passes(monkeypatch):
+    verify = SnapshotWriter.verify
+
+    def fail_after_verifying(writer):
+        yield from verify(writer)
+        monkeypatch.setattr(SnapshotWriter, "verify", verify)
+        disk.unreadable.add("group-1/snapshot-")
+
+    monkeypatch.setattr("raftq.raft.log.CACHED_LOG_BYTES", 20_000)
+    monkeypatch.setattr(SnapshotWriter, "verify", fail_after_verifying)
+    with World(groups=1, tuning=TUNING) as world:
+        world.leader(1)
+        world.kill("n3")
+        disk = world.machines["n3"].disk
+        world.carry_out(age)
+        world.run(3)
+        world.start("n3")
+        world.until(lambda: disk.unreadable)
+        world.run(1)
+        assert not world.failures
+        disk.unreadable.clear()
+        world.until(lambda: world.digests_agree(1))
 
 
 def test_a_snapshot_that_a_repair_rejects_is_replaced_on_a_follower(caplog):

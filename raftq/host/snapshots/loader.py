@@ -7,13 +7,14 @@ A starting node loads its own snapshots at once: it does not serve anyone yet.
 """
 
 from collections.abc import Generator
-from contextlib import closing, suppress
+from contextlib import closing
 
 from raftq.errors import RaftqError
 from raftq.host.snapshots.stepping import Stepper
 from raftq.host.view import ReplicaView
 from raftq.ids import Index
 from raftq.machine import Incremental, LoadedSnapshot
+from raftq.storage.reading import is_read_error
 from raftq.storage.snapshots import SnapshotWriter
 
 
@@ -50,17 +51,17 @@ class SnapshotLoader:
         if writer.problem is not None:
             return
         try:
+            if isinstance(machine, Incremental):
+                loaded = yield from machine.load(writer.slices())
+                self._discard()
+                self._loaded = loaded
+            else:
+                self._slices = list(writer.slices())
+            self._loaded_index = writer.index
+        except (RaftqError, OSError) as error:
             # If it cannot be decoded, `restore` meets the same error and the replica is quarantined.
-            with suppress(RaftqError):
-                if isinstance(machine, Incremental):
-                    loaded = yield from machine.load(writer.slices())
-                    self._discard()
-                    self._loaded = loaded
-                else:
-                    self._slices = list(writer.slices())
-                self._loaded_index = writer.index
-        except OSError as error:
-            writer.reject(str(error))  # The peer sends it again.
+            if is_read_error(error):  # A state machine reports that as corruption.
+                writer.reject(str(error))  # The peer sends it again.
 
     def restore(self) -> None:
         """Reset the state machine to the newest stored snapshot, if there is one."""

@@ -28,7 +28,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 
-from raftq.errors import ClusterMismatch
+from raftq.errors import ClusterMismatch, Corrupted
 from raftq.host import GroupObserver, Identity
 from raftq.host.identity import group_directory
 from raftq.ids import (
@@ -60,7 +60,6 @@ from raftq.server.replicas.progress import recovery_progress
 from raftq.storage import small_file
 from raftq.storage.group_log import GroupLog, Sizes
 from raftq.storage.read_guard import ReadGuard
-from raftq.storage.reading import UnreadableEntry
 
 _log = logger("raftq.server")
 
@@ -422,7 +421,7 @@ class ReplicaStore:
             return False
         try:
             self._run(group, work.replica, work.nodes, QueueMachine(), log)
-        except (OSError, UnreadableEntry) as error:
+        except (OSError, Corrupted) as error:
             with suppress(OSError):
                 log.close()
             raise OSError(f"group {group} cannot be started: {error}") from error
@@ -450,7 +449,7 @@ class ReplicaStore:
                     self._run(work.group, work.replica, work.nodes, QueueMachine(), log)
                     self._fresh.discard(work.replica)
                     opened.popleft()
-            except (OSError, UnreadableEntry) as failure:
+            except (OSError, Corrupted) as failure:
                 error = failure if isinstance(failure, OSError) else OSError(str(failure))
             for _, log in opened:
                 with suppress(OSError):
