@@ -9,6 +9,7 @@ nothing.
 import asyncio
 import shlex
 from collections.abc import Collection
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Self
 
@@ -16,6 +17,7 @@ from raftq.embedded.real_environment import environment_of
 from raftq.env.disk import RealDisk
 from raftq.errors import InvalidArgument
 from raftq.ids import METADATA_GROUP, GroupId
+from raftq.limits import READ_RETRY_MICROS, SECOND
 from raftq.server.replicas import manifest, recover, rejoin
 from raftq.server.replicas.inspection import ReplicaReport
 from raftq.server.replicas.recover import RecoveryDecision, whole_node
@@ -63,24 +65,33 @@ class QuorumRecovery:
         """An earlier decision that has not been carried out yet. Raises: Corrupted, OSError."""
         return recover.decided(self._environment)
 
-    def finish(self, *, accepts_loss: bool = False) -> None:
-        """Carry out the decision; call it once. Durable on return.
+    def finish(self) -> None:
+        """Carry out the decision; call it once. Durable on return. Raises: Corrupted, OSError."""
+        with self._retrying_reads():
+            asyncio.run(self._finish())
 
-        `accepts_loss` gives up what has been lost since the decision.
+    async def _finish(self) -> None:
+        recover.finish(self._environment)
+
+    def accept_losses(self) -> list[ReplicaReport]:
+        """Accept what the replicas of the pending decision have lost by now, and report on them.
 
         Raises: Corrupted, OSError.
         """
-        asyncio.run(self._finish(accepts_loss=accepts_loss))
+        with self._retrying_reads():
+            return recover.accept_losses(self._environment)
 
-    async def _finish(self, *, accepts_loss: bool) -> None:
-        recover.finish(self._environment, accepts_loss=accepts_loss)
+    def _retrying_reads(self) -> AbstractContextManager[None]:
+        """Repeat failed reads, so that a passing error is not taken for damage."""
+        return self._disk.retrying_reads(READ_RETRY_MICROS / SECOND)
 
     def inspect(self) -> tuple[str, list[ReplicaReport]]:
         """The node's name, and a report on each of its replicas.
 
         Raises: Corrupted, InvalidArgument, OSError.
         """
-        self._identity, self._reports = recover.examine(self._environment)
+        with self._retrying_reads():
+            self._identity, self._reports = recover.examine(self._environment)
         if self._identity is None:
             raise InvalidArgument(f"{self.data} is not a data directory: it has no file 'node'")
         return self._identity.name, self._reports
@@ -90,7 +101,8 @@ class QuorumRecovery:
 
         Raises: InvalidArgument, OSError.
         """
-        self._reports = [recover.examine_aside(self._environment, group, directory)]
+        with self._retrying_reads():
+            self._reports = [recover.examine_aside(self._environment, group, directory)]
         self._source = directory
         return self._reports
 

@@ -15,9 +15,9 @@ offsets of the real ones. So an entry is used only if it is *confirmed* by one o
    such an entry, although it may not be committed.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
-from typing import Final
+from typing import Final, TypeVar
 
 from raftq.env import Disk
 from raftq.errors import Corrupted
@@ -37,6 +37,34 @@ from raftq.storage.walk import Condition
 
 _NO_END: Final = Index(1 << 63)
 
+_Result = TypeVar("_Result")
+
+
+class _WatchedFile:
+    """A file whose read errors are recorded, because its readers take them for corruption."""
+
+    def __init__(self, disk: Disk, path: str, errors: dict[str, str]) -> None:
+        self.path = path
+        self._errors = errors
+        self._file = self._watch(disk.open, path)
+
+    def read(self, position: int, length: int) -> bytes:
+        return self._watch(self._file.read, position, length)
+
+    def size(self) -> int:
+        return self._file.size()
+
+    def close(self) -> None:
+        self._file.close()
+
+    def _watch(self, call: Callable[..., _Result], *arguments: object) -> _Result:
+        try:
+            return call(*arguments)
+        except OSError as error:
+            if not isinstance(error, FileNotFoundError):
+                self._errors[self.path] = error.strerror or str(error)
+            raise
+
 
 class SalvagedLog:
     """The newest verified snapshot of a directory, and its confirmed entries.
@@ -47,6 +75,8 @@ class SalvagedLog:
     def __init__(self, disk: Disk, directory: str, *, incarnation: int = 0) -> None:
         self._disk = disk
         self.directory = directory
+        self.read_errors: dict[str, str] = {}
+        """By path. What could not be read counts as lost, although it may be intact."""
         self.names = disk.names(directory)
         self.stored = stored = read_replica(self.names, self.open_file)
         """The log as a node would find it."""
@@ -65,7 +95,9 @@ class SalvagedLog:
         )
         self.has_lost_newest_segment = self._has_lost_newest_segment()
         is_torn_inside = stored.tail_cut and search.has_units_after_damage
-        has_lost_tail = self.has_lost_newest_segment or is_torn_inside
+        # To the reader, an unreadable end looks like a torn write.
+        is_unreadable = any(is_segment(path.rpartition("/")[2]) for path in self.read_errors)
+        has_lost_tail = self.has_lost_newest_segment or is_torn_inside or is_unreadable
         self._is_sound = stored.condition is Condition.OK and not has_lost_tail
         self.confirmed = self._confirm(snapshots)
         """By index. A damaged entry is listed too, because some of its batches may be intact."""
@@ -78,7 +110,7 @@ class SalvagedLog:
         """The last entry that the replica is known to have had."""
 
     def open_file(self, name: str) -> OfflineFile:
-        return self._disk.open(f"{self.directory}/{name}")
+        return _WatchedFile(self._disk, f"{self.directory}/{name}", self.read_errors)
 
     @property
     def is_as_stored(self) -> bool:

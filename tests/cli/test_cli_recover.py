@@ -140,6 +140,24 @@ def test_it_says_that_earlier_versions_are_void(survivor, run):
     assert "handed out before this recovery are void" in done.stderr
 
 
+def test_a_loss_is_listed_and_needs_to_be_accepted(survivor, run, objects):
+    for path in survivor.glob("group-1/segment-*.log"):
+        data = bytearray(path.read_bytes())
+        if (position := data.find(b"rqba")) >= 0:
+            data[position + 128 : position + 144] = b"\xff" * 16
+            path.write_bytes(data)
+    before = contents(survivor)
+    words = ("cluster", "recover", "--data", survivor, "--all", "--yes")
+    done = run(*words)
+    assert (done.exit_code, "--accept-loss" in done.stderr) == (1, True)
+    assert "are dropped" in " ".join(done.stdout.split())
+    assert contents(survivor) == before
+    (found,) = objects(*words, "--accept-loss")
+    assert [each["needs_accept_loss"] for each in found["groups"]] == [False, True]
+    assert found["groups"][1]["dropped"] == [{"queue": 1, "partition": 0, "start": 0, "stop": 100}]
+    assert "were dropped" in run("log", "inspect", survivor / "group-1", "--entries").stdout
+
+
 def test_the_log_shows_it(survivor, run, objects):
     (done,) = objects("cluster", "recover", "--data", survivor, "--all", "--yes")
     entries = objects("log", "inspect", survivor / "group-1", "--entries")

@@ -259,9 +259,35 @@ def test_damage_after_the_decision_needs_consent_too():
         destroy(offline.disk, 5)
         with pytest.raises(Corrupted, match="--accept-loss"):
             offline.finish()
-        offline.run(lambda environment: recover.finish(environment, accepts_loss=True))
+        [report] = offline.run(recover.accept_losses)
+        assert offsets(report.losses.ranges) == [(5, 6)]
+        offline.finish()
         world.start()
         expect_orders(world, without(5))
+
+
+@pytest.mark.parametrize("number", [30, 99])
+def test_a_read_error_never_costs_more_than_was_listed(number):
+    with backlog().copy() as world:
+        offline = Offline(world, "n1")
+        destroy(offline.disk, 5)
+        path, _ = find_body(offline.disk, ORDERS[number])
+        offline.decide([1], accepts_loss=True)
+        offline.disk.unreadable.add(path)
+        assert any("cannot be read" in each for each in offline.holdings()[1].problems)
+        with pytest.raises(Corrupted, match="would lose more"):
+            offline.finish()
+        offline.disk.unreadable.clear()
+        world.start()
+        expect_orders(world, without(5))
+
+
+def test_an_unreadable_tail_needs_consent():
+    with backlog().copy() as world:
+        disk = world.machines["n1"].disk
+        disk.unreadable.add(find_body(disk, ORDERS[-1])[0])
+        with pytest.raises(InvalidArgument, match="--accept-loss"):
+            force(world, "n1")
 
 
 def test_a_power_cut_anywhere_in_a_copy_gives_the_same_log():

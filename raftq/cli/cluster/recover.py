@@ -379,7 +379,10 @@ def _finish_first(
     """Finish a recovery that was interrupted, in place of starting a new one."""
     groups = [row.group for row in pending.rows]
     if not dry_run:
-        recovery.finish(accepts_loss=accepts_loss)
+        for held in recovery.accept_losses() if accepts_loss else ():
+            for problem in held.problems:
+                print_note(f"group {held.group}: {problem}")
+        recovery.finish()
     are_versions_void = not dry_run and _voids_versions(pending)
     if are_versions_void:
         warn_of_void_versions("recovery", as_json=as_json)

@@ -13,7 +13,7 @@ from typing import Final
 from raftq import batch, levels
 from raftq.errors import RaftqError
 from raftq.host.history import complement
-from raftq.ids import Index, Micros, Offset, Partition, QueueId
+from raftq.ids import Micros, Offset, Partition, QueueId
 from raftq.log_replay import AnyMachine, Replay
 from raftq.machine import PartitionRetention, TruncationBound
 from raftq.queue.commands.losses import DiscardLost, LostRange, encode_discard_lost
@@ -119,8 +119,8 @@ class SalvagedBodies:
     def dropped(self) -> tuple[LostRange, ...]:
         """The offsets that the entries after the end of the log had assigned, as far as they are readable."""
         stops: dict[tuple[QueueId, Partition], int] = {}
-        for key, found in self._batches_after_the_end():
-            stops[key[:2]] = max(stops.get(key[:2], 0), _stop_of(found))
+        for key, stop in self._stops_after_the_end():
+            stops[key[:2]] = max(stops.get(key[:2], 0), stop)
         ranges = []
         for (queue, partition), stop in sorted(stops.items()):
             needs = self._machine.kept_of(queue, partition)
@@ -169,31 +169,37 @@ class SalvagedBodies:
     def _loose_batches(self) -> Iterator[tuple[PlacementKey, StoredBatch, bool]]:
         """Yield the intact batches from before the unbroken log, and whether audits may still want each."""
         log = self._log
-        for key, found in self._batches_in_entries(Index(0), log.base.index):
+        for key, found in self._batches_in_entries():
             yield key, found, found.index > log.stored.released
         for key, found in self._batches_in_unsound_files():
             if found.index <= log.base.index:
                 yield key, found, False
 
-    def _batches_after_the_end(self) -> Iterator[tuple[PlacementKey, StoredBatch]]:
+    def _stops_after_the_end(self) -> Iterator[tuple[PlacementKey, int]]:
+        """Yield the offset after each batch of the dropped entries, whether its body is intact or not."""
         log = self._log
-        if log.last.index < log.known_index:
-            yield from self._batches_in_entries(log.last.index, log.known_index)
-            for key, found in self._batches_in_unsound_files():
-                if found.index > log.last.index:
-                    yield key, found
+        if log.last.index == log.known_index:
+            return
+        next_offsets = {key: needs.end for key, needs in self._partitions.items()}
+        for copy, entry in log.entries(log.last.index):
+            for stamp, _ in _publishes(entry):
+                key = _key_of(stamp)
+                if copy.is_intact or stamp.base_offset == next_offsets.get(key, 0):
+                    next_offsets[key] = Offset(stamp.base_offset + stamp.count)
+                    yield key, next_offsets[key]
+        for key, found in self._batches_in_unsound_files():
+            if found.index > log.last.index:
+                yield key, _stop_of(found)
 
-    def _batches_in_entries(
-        self, after: Index, through: Index
-    ) -> Iterator[tuple[PlacementKey, StoredBatch]]:
-        """Yield the intact batches of the confirmed entries in (after, through].
+    def _batches_in_entries(self) -> Iterator[tuple[PlacementKey, StoredBatch]]:
+        """Yield the intact batches of the confirmed entries before the unbroken log.
 
         No checksum covers the offsets in a damaged entry. They count if they adjoin the batch before or after.
         """
         next_offsets = {key: needs.passed for key, needs in self._partitions.items()}
         doubtful: dict[PlacementKey, StoredBatch] = {}
         log_time = Micros(0)
-        for copy, entry in self._log.entries(after, through):
+        for copy, entry in self._log.entries(0, self._log.base.index):
             if copy.is_intact or log_time <= entry.log_time <= self.replay.log_time:
                 log_time = entry.log_time
             for stamp, body in _publishes(entry):

@@ -97,7 +97,8 @@ class SalvagedReplica:
         )
         # Any recovery loses what the replica never had, or has lost with the end of its log.
         is_log_cut = log.last.index < log.stored.last_index or not log.stored.segments
-        self.needs_consent = is_log_cut or bool(self.losses.ranges)
+        may_be_cut = bool(log.read_errors) and not log.is_as_stored
+        self.needs_consent = is_log_cut or may_be_cut or bool(self.losses.ranges)
         is_elsewhere = log.directory != group_directory(group)
         self.needs_copy = is_elsewhere or not log.is_as_stored or bool(bodies and bodies.truncates)
 
@@ -215,6 +216,11 @@ class Inspection:
         )
 
     def _consequences(self, salvaged: SalvagedReplica) -> Iterator[str]:
+        for path, error in salvaged.log.read_errors.items():
+            yield (
+                f"{path} cannot be read ({error}), and counts as damaged. If the error can pass or "
+                "be fixed, do that before you accept any loss"
+            )
         yield from salvaged.losses.describe(self._queue_name)
         if salvaged.bodies is None and salvaged.losses.dropped_entries:
             yield (

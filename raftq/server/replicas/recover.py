@@ -106,6 +106,14 @@ class ReplicaRecovery(NamedTuple):
     """A directory that was moved aside, if the replica is copied from there."""
 
 
+class ListedOutcome(NamedTuple):
+    """What the operator was told that a recovery keeps of one replica."""
+
+    group: GroupId
+    last_index: int
+    discarded_messages: int
+
+
 class RecoveryDecision(NamedTuple):
     """The decision to recover some groups, as the file `recover` stores it."""
 
@@ -118,6 +126,8 @@ class RecoveryDecision(NamedTuple):
     """The new incarnation of a directory that rejoins."""
     incomplete: tuple[GroupId, ...] = ()
     """The groups whose losses the operator has accepted."""
+    listed: tuple[ListedOutcome, ...] = ()
+    """The recovery stops if it would keep less. Earlier releases do not store these."""
 
 
 def examine(environment: Environment) -> tuple[Identity | None, list[ReplicaReport]]:
@@ -193,7 +203,7 @@ def _consent_text(group: GroupId, losses: LostMessages) -> str:
     amounts = {"messages": losses.messages, "log entries": len(losses.dropped_entries)}
     lost = " and ".join(f"{count} of its {kind}" for kind, count in amounts.items() if count)
     return (
-        f"this replica of group {group} has lost {lost or 'its log'}, as `raftq cluster recover --data "
+        f"this replica of group {group} has lost {lost or 'a part of its log'}, as `raftq cluster recover --data "
         "DIR` lists; use another survivor, or add --accept-loss if none has more"
     )
 
@@ -260,9 +270,41 @@ def decide(
     cluster = ClusterId(entropy.bits(128) if whole else 0)
     assert not (whole and rejoins), "the cluster continues from group 0"
     successor = NodeIncarnation(entropy.bits(64) if rejoins else 0)
-    incomplete = tuple(each.group for each in chosen if each.needs_consent)
-    decision = RecoveryDecision(cluster, environment.clock.wall(), rows, successor, incomplete)
-    small_file.save(environment.disk, PATH, _encode(decision))
+    decision = RecoveryDecision(cluster, environment.clock.wall(), rows, successor)
+    return _save(environment.disk, decision, chosen)
+
+
+def accept_losses(environment: Environment) -> list[ReplicaReport]:
+    """Inspect the replicas of an unfinished decision again, accept what they have lost, and report it.
+
+    Raises: Corrupted, OSError.
+    """
+    disk, decision = environment.disk, decided(environment)
+    if decision is None:
+        return []
+    inspection = Inspection(disk, _identity(environment), manifest.load(disk))
+    reports = [
+        inspection.moved_aside(row.group, row.source)
+        if row.source
+        else inspection.own_replica(row.group)
+        for row in decision.rows
+        if row.source or row.group in manifest.groups_here(disk)
+    ]
+    check_space(disk, sum(each.needed_bytes for each in reports))
+    _save(disk, decision, reports)
+    return reports
+
+
+def _save(disk: Disk, decision: RecoveryDecision, reports: list[ReplicaReport]) -> RecoveryDecision:
+    """Store the decision, with the outcome that these reports list."""
+    decision = decision._replace(
+        incomplete=tuple(each.group for each in reports if each.needs_consent),
+        listed=tuple(
+            ListedOutcome(each.group, each.last_index, each.losses.discarded_messages)
+            for each in reports
+        ),
+    )
+    small_file.save(disk, PATH, _encode(decision))
     return decision
 
 
@@ -274,6 +316,7 @@ def _encode(decision: RecoveryDecision) -> bytes:
             "decided_at": decision.decided_at,
             "rows": [list(row if row.source else row[:-1]) for row in decision.rows],
             "successor": decision.successor,
+            "listed": [list(each) for each in decision.listed],
         }
         | ({"incomplete": decision.incomplete} if decision.incomplete else {})
     )
@@ -296,21 +339,18 @@ def decided(environment: Environment) -> RecoveryDecision | None:
         ),
         fields.get("successor", identities.UNKNOWN),
         tuple(fields.get("incomplete", ())),
+        tuple(map(ListedOutcome._make, fields.get("listed", ()))),
     )
 
 
-def finish(environment: Environment, *, accepts_loss: bool = False) -> RecoveryDecision | None:
+def finish(environment: Environment) -> RecoveryDecision | None:
     """Carry out the stored decision, if any. Durable on return. Needs a running event loop.
-
-    `accepts_loss` is for damage that has appeared since the decision.
 
     Raises: Corrupted, OSError; the next start retries.
     """
     decision = decided(environment)
     if decision is None:
         return None
-    if accepts_loss:
-        decision = decision._replace(incomplete=tuple(row.group for row in decision.rows))
     disk = environment.disk
     identity = _identity(environment)
     entries = manifest.load(disk)
@@ -387,9 +427,16 @@ class _ReplicaRebuild:
             incarnation = manifest.incarnation_in(row.source)
         log = SalvagedLog(self._disk, row.source or self._directory, incarnation=incarnation)
         salvaged = SalvagedReplica(row.group, log)
-        if salvaged.needs_consent and row.group not in self._decision.incomplete:
+        # A read error looks like damage, and must not cost data for good.
+        keeps_less = any(
+            log.last.index < each.last_index
+            or salvaged.losses.discarded_messages > each.discarded_messages
+            for each in self._decision.listed
+            if each.group == row.group
+        )
+        if keeps_less or (salvaged.needs_consent and row.group not in self._decision.incomplete):
             raise Corrupted(
-                f"group {row.group} has lost data since its recovery began. If the disk is sound, "
+                f"group {row.group} would lose more than its recovery has listed. After a read error, "
                 "try again; otherwise run: raftq cluster recover --data DIR --accept-loss"
             )
         return salvaged
