@@ -7,6 +7,7 @@ recover` on stopped machines, and uses a real client for everything else.
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
+from itertools import product
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 from raftq.client.client import AsyncClient
@@ -116,10 +117,14 @@ def report(environment: Environment) -> SurvivorReport:
     return survivor(identity.name, identity.first_cluster, reports)
 
 
-def recover_groups(environment: Environment, groups: list[GroupId], *, rejoins: bool) -> None:
+def recover_groups(
+    environment: Environment, groups: list[GroupId], *, rejoins: bool, accepts_loss: bool = False
+) -> None:
     """Do what `raftq cluster recover` does with `--group`, `--rejoin`, or this node's part of `--survivors`."""
     identity, reports = recover.examine(environment)
-    recover.check(identity, reports, groups, [each.group for each in reports])
+    recover.check(
+        identity, reports, groups, [each.group for each in reports], accepts_loss=accepts_loss
+    )
     assert identity is not None, "checked"
     recover.decide(environment, identity, reports, groups, rejoins=rejoins)
     recover.finish(environment)
@@ -133,22 +138,37 @@ async def _recover_whole(
     sources: dict[GroupId, str] = {}
     for own in reports:
         groups, sources = share_of(own, reports)
-        work = partial(recover_groups, groups=groups, rejoins=METADATA_GROUP not in groups)
+        work = partial(
+            recover_groups, groups=groups, rejoins=METADATA_GROUP not in groups, accepts_loss=True
+        )
         await offline(cluster.machine(own.node), work)
     return sources
 
 
 async def _recover_groups(cluster: RecoverableCluster, survivors: Sequence[str]) -> None:
-    """Recover each group without a leader on its first survivor; the cluster finds a better one."""
+    """Recover each group without a leader on its first survivor, if possible one that has lost nothing.
+
+    The cluster then finds any better one.
+    """
     stopped = {group for name in survivors for group in _groups_with_entries(cluster, name)}
     stopped -= {METADATA_GROUP, *_led(cluster, list(cluster.servers))}
-    for name in survivors:
+    for accepts_loss, name in product((False, True), survivors):
         if groups := sorted(stopped.intersection(_groups_with_entries(cluster, name))):
             cluster.kill(name)
             machine = cluster.machine(name)
-            usable = (await offline(machine, report)).positions
+            _, reports = await offline(machine, recover.examine)
+            usable = {
+                each.group
+                for each in reports
+                if not each.obstacle and (accepts_loss or not each.needs_consent)
+            }
             if groups := [group for group in groups if group in usable]:
-                await offline(machine, partial(recover_groups, groups=groups, rejoins=False))
+                await offline(
+                    machine,
+                    partial(
+                        recover_groups, groups=groups, rejoins=False, accepts_loss=accepts_loss
+                    ),
+                )
             stopped.difference_update(groups)
             cluster.restart(name)
             await asyncio.sleep(SETTLE_SECONDS)
