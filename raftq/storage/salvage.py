@@ -131,7 +131,7 @@ class SalvagedLog:
         return self.base.chain if index == self.base.index else self.confirmed[index].chain
 
     def snapshot_slices(self) -> Iterator[bytes]:
-        """Raises: Corrupted, OSError."""
+        """Read the snapshot's slices. Raises: Corrupted, OSError."""
         with closing(self.open_file(snapshot_name(self.snapshot.index))) as file:
             _, position = read_header(file, self._incarnation)
             yield from body_slices(file, position)
