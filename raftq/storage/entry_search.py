@@ -15,17 +15,14 @@ from raftq.ids import Index, Term
 from raftq.raft.entry import (
     ENTRY_HEADER_BYTES,
     GENESIS,
-    HEADER,
     MEMBERSHIP,
     Entry,
-    commands,
     is_whole,
     parse,
-    replaced,
     verify,
 )
 from raftq.storage import patch as patches
-from raftq.storage.bit_flips import correct_bit
+from raftq.storage.entry_flips import correct_entry, delimited, follows
 from raftq.storage.offline import OfflineFile, OpenFile
 from raftq.storage.segment import (
     BLOCK_BYTES,
@@ -40,10 +37,7 @@ from raftq.storage.unit import TRUNCATE, UNIT_HEADER_BYTES, UnitHeader, records,
 
 _ENTRY_START: Final = re.compile(rb"(?s).{4}\x01[\x00-\x02]\x01[\x00\x01].{6}\x00\x00")
 """An entry's length, version, kind, hash, flags and index."""
-_FLAGS_AT: Final = 7
 _PATCH_PREVIOUS_CHAIN: Final = slice(32, 48)
-_COMMAND_COST_BYTES: Final = 2_048
-"""Verifying a command takes about as long as hashing this much."""
 
 
 class EntryCopy(NamedTuple):
@@ -195,11 +189,14 @@ class EntrySearch:
         has_skipped = False
         own_index, own_time = self._next_index - 1, self._log_time
         while position + ENTRY_HEADER_BYTES <= len(data):
-            is_intact = _follows(data, position, self._chain)
+            is_intact = follows(data, position, self._chain)
             is_expected = is_own and not has_skipped
-            is_corrected = not is_intact and is_expected and self._correct(data, position)
+            is_corrected = False
+            if is_expected and not is_intact:
+                in_bodies = self._next_index > self._replayed_after
+                is_corrected = correct_entry(data, position, self._chain, in_bodies=in_bodies)
             is_intact |= is_corrected
-            if (entry := _delimited(data, position)) is None:
+            if (entry := delimited(data, position)) is None:
                 match = _ENTRY_START.search(data, position + 1)
                 position = len(data) if match is None else match.start()
                 has_skipped = True
@@ -216,20 +213,6 @@ class EntrySearch:
             corrected = bytes(entry.vectors[0]) if is_corrected else b""
             self._add(copy._replace(is_intact=is_intact, is_own=is_own, corrected=corrected))
             position += entry.size
-
-    def _correct(self, data: bytearray, position: int) -> bool:
-        """Try to correct a flipped bit in the entry at `position`."""
-        size, *_, count, header_bytes, _ = HEADER.unpack_from(data, position)
-        size = min(size, len(data) - position)
-        searched = size
-        if self._next_index <= self._replayed_after:
-            searched = min(size, ENTRY_HEADER_BYTES + 8 * count + header_bytes)
-        return correct_bit(
-            data,
-            range(position, position + max(searched, ENTRY_HEADER_BYTES)),
-            lambda: _follows(data, position, self._chain),
-            cost_bytes=size + _COMMAND_COST_BYTES * min(count, size // 8),
-        )
 
     def _add(self, copy: EntryCopy) -> None:
         self.copies.setdefault(copy.index, []).append(copy)
@@ -248,7 +231,7 @@ class EntrySearch:
                 with suppress(Corrupted, OSError):
                     data = bytearray(self.read(copy).vectors[0])
                     for chain in self._chains_at(Index(index - 1)):
-                        if _follows(data, 0, chain):
+                        if follows(data, 0, chain):
                             copies[number] = copy._replace(previous_chain=chain, is_intact=True)
         self.close()
 
@@ -273,26 +256,6 @@ def _copy_of(entry: Entry, previous_chain: bytes | None, name: str, position: in
         position=position,
         size=entry.size,
     )
-
-
-def _delimited(data: bytearray, position: int) -> Entry | None:
-    """The entry at `position` if its lengths add up, so that the next one can be found. It may be damaged."""
-    try:
-        entry = parse(memoryview(data), position)
-        commands(entry)
-    except Corrupted:
-        return None
-    return entry
-
-
-def _follows(data: bytearray, position: int, chain: bytes) -> bool:
-    """Whether an intact entry is at `position`, and follows from `chain`."""
-    try:
-        entry = parse(memoryview(data), position)
-    except Corrupted:
-        return False
-    # The chain does not cover the flags, which only repeat whether a body was replaced.
-    return verify(entry, chain) and data[position + _FLAGS_AT] == any(replaced(entry))
 
 
 def read_around_errors(file: OfflineFile, position: int, length: int) -> bytes:

@@ -2,12 +2,14 @@
 
 import pytest
 
+from raftq import batch
 from raftq.env.disk import RealDisk
 from raftq.raft import Membership
-from raftq.raft.entry import COMMANDS, GENESIS, Command, build
+from raftq.raft.entry import COMMANDS, GENESIS, Command, build, without_bodies
 from raftq.raft.ready import SnapshotMeta
 from raftq.server.replicas.copying import write_snapshot
 from raftq.storage.append import AppendedState, Appender
+from raftq.storage.entry_flips import correct_entry
 from raftq.storage.patch import Patch, encode, patch_name
 from raftq.storage.salvage import SalvagedLog
 from raftq.storage.segment import segment_name
@@ -166,3 +168,48 @@ def test_a_patch_is_used_although_the_entry_after_it_is_lost(directory):
     patch = Patch(entries[0].chain, tuple(entries[1:4]))
     (directory.path / patch_name(2, 4)).write_bytes(b"".join(encode(patch, INCARNATION)))
     assert directory.salvage()[1] == chains(entries[1:4])
+
+
+def publish(body):
+    return Command(batch.encode_stamp(1, 0, 0, 1), batch.encode([body], queue=1, partition=0))
+
+
+def entry_of(commands):
+    return build(
+        previous_chain=GENESIS, index=1, term=1, kind=COMMANDS, log_time=0, commands=commands
+    )
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_a_flipped_bit_is_corrected_in_any_part_of_an_entry(is_compacted):
+    entry = entry_of([publish(b"one"), Command(b"ack", b"a body that is no batch")])
+    if is_compacted:
+        entry = without_bodies(entry, lambda header: header != b"ack")
+    intact = b"".join(entry.vectors)
+    table_end = 72
+    for position in (*range(table_end), *range(table_end, len(intact), 7)):
+        data = bytearray(intact)
+        data[position] ^= 0x80 >> (position + 1) % 4
+        assert correct_entry(data, 0, GENESIS, in_bodies=True), position
+        assert data == intact
+
+
+@pytest.mark.parametrize("part", ["stamp", "body"])
+def test_a_flipped_bit_is_corrected_in_a_full_entry(part):
+    """Trying each bit against the whole entry would not get that far."""
+    last = publish(bytes(255 * 1024) + b"the end")
+    entry = entry_of([*[publish(bytes(2_000))] * 400, last])
+    intact = b"".join(entry.vectors)
+    data = bytearray(intact)
+    data[intact.rindex(last.header if part == "stamp" else b"the end") + 5] ^= 4
+    assert correct_entry(data, 0, GENESIS, in_bodies=True)
+    assert data == intact
+
+
+def test_two_flipped_bits_are_left_as_they_are():
+    data = bytearray(b"".join(entry_of([publish(b"body"), Command(b"ack")]).vectors))
+    for part in b"body", b"ack":
+        data[data.index(part)] ^= 1
+    damaged = bytes(data)
+    assert not correct_entry(data, 0, GENESIS, in_bodies=True)
+    assert data == damaged
