@@ -119,6 +119,12 @@ class SalvagedLog:
         has_same_ends = (self.base.index, self.last.chain) == (stored.base.index, stored.last_chain)
         return self._is_sound and has_same_ends
 
+    @property
+    def is_replayable(self) -> bool:
+        """Whether the log can be replayed from its first entry, and so needs no snapshot."""
+        older = (copy for index, copy in self.confirmed.items() if index <= self.snapshot.index)
+        return not self.base.index and all(copy.is_whole for copy in older)
+
     def entries(self, after: int, through: int = _NO_END) -> Iterator[tuple[EntryCopy, Entry]]:
         """Read the confirmed entries in (after, through]. Raises: Corrupted, OSError."""
         with closing(self._search):

@@ -327,6 +327,47 @@ def test_a_single_server_says_how_to_recover():
         assert "raftq cluster recover" in world.group("n1", 1).maintenance.repair.health
 
 
+def test_a_copy_of_a_compacted_log_has_two_snapshots():
+    with aged().copy() as world:
+        disk = world.machines["n1"].disk
+        path, position, _ = list(stored_entries(disk))[-2]
+        disk.flip_bit(path, position + 41)
+        force(world, "n1")
+        disk.flip_bit(min(path for path in disk.paths() if "group-1/snapshot-" in path), 99)
+        world.start()
+        world.carry_out(check_all_is_there)
+
+
+def test_a_copy_of_the_metadata_log_has_two_snapshots():
+    async def create_queues(client):
+        for number in range(45):
+            await client.create_queue(f"queue-{number}")
+
+    async def check(client):
+        await client.create_queue("new")
+        assert len(await client.list_queues()) == 46
+
+    with StoppedCluster(("n1",), create_queues, tuning=BACKLOG).copy() as world:
+        disk = world.machines["n1"].disk
+        path, position, _ = list(stored_entries(disk, "group-0"))[10]
+        disk.zero(path, position + 40, position + 56)
+        force(world, "n1", [0, 1])
+        disk.flip_bit(min(path for path in disk.paths() if "group-0/snapshot-" in path), 99)
+        world.start()
+        world.carry_out(check)
+
+
+def test_the_messages_of_a_queue_that_the_metadata_forgets_are_listed():
+    with backlog().copy() as world:
+        disk = world.machines["n1"].disk
+        for path, position, entry in list(stored_entries(disk, "group-0")):
+            if b"orders" in bytes(entry.vectors[0]):
+                disk.zero(path, position + 40, position + 56)
+        _, report = force(world, "n1", [0, 1], accepts_loss=True)
+        assert "lost with their queue" in report.problems[-1]
+        assert "queue 1, partition 0: offsets 0 to 99 (100 in all)" in report.problems[-1]
+
+
 def test_a_gap_in_the_metadata_log_is_listed():
     with backlog().copy() as world:
         disk = world.machines["n1"].disk

@@ -129,6 +129,13 @@ class SalvagedBodies:
                 ranges.append(LostRange(queue, partition, start, stop))
         return tuple(ranges)
 
+    def retained(self) -> Iterator[LostRange]:
+        """The offsets from each partition's first needed message to its end."""
+        for key, needs in sorted(self._partitions.items()):
+            first = self._machine.first_needed(key.queue, key.partition, needs.released, needs.end)
+            if first is not None:
+                yield LostRange(key.queue, key.partition, first, needs.end)
+
     def _find_bodies(self) -> None:
         log = self._log
         for _, entry in log.entries(log.base.index, log.last.index):

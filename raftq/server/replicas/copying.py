@@ -62,9 +62,9 @@ def copy_log(environment: Environment, log: SalvagedLog, target: str, *, incarna
     small_file.save(disk, f"{target}/{MEMBERS}", memberships.encode(log.first_membership))
     if log.snapshot.index:
         write_snapshot(disk, target, log.snapshot, log.snapshot_slices(), incarnation=incarnation)
-    older = (copy for index, copy in log.confirmed.items() if index <= log.snapshot.index)
-    is_replayable = not log.base.index and all(copy.is_whole for copy in older)
-    start = log.base._replace(membership=log.first_membership) if is_replayable else log.snapshot
+    start = (
+        log.base._replace(membership=log.first_membership) if log.is_replayable else log.snapshot
+    )
     previous_chain = log.base.chain
     for chunk in _chunks(log, log.base.index, start.index):
         patch = Patch(previous_chain, tuple(chunk))

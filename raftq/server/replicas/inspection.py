@@ -21,7 +21,7 @@ from raftq.raft import Membership
 from raftq.server.replicas import manifest
 from raftq.server.replicas.bodies import SalvagedBodies, replayed
 from raftq.server.replicas.copying import copy_bytes
-from raftq.server.replicas.losses import LostMessages
+from raftq.server.replicas.losses import LostMessages, by_partition
 from raftq.server.replicas.manifest import ManifestEntry
 from raftq.storage.reader import read_replica
 from raftq.storage.salvage import SalvagedLog
@@ -109,9 +109,14 @@ class SalvagedReplica:
             size += self.bodies.moved_bytes + self.bodies.moved_bytes // 20
         if self.needs_copy:
             size += _COPY_SLACK_BYTES + copy_bytes(self.log, self.bodies)
-            if self.bodies is not None and self.log.snapshot.index:
-                size += sum(map(len, self.bodies.replay.machine.snapshot()))
+            if not self.log.is_replayable:
+                size += self._second_snapshot_bytes()
         return size
+
+    def _second_snapshot_bytes(self) -> int:
+        if self.bodies is None:  # The metadata is no larger than its snapshot and its log.
+            return copy_bytes(self.log, None)
+        return sum(map(len, self.bodies.replay.machine.snapshot()))
 
 
 def stored_copies(disk: Disk, group: GroupId, *, aside_only: bool) -> Iterator[tuple[str, Index]]:
@@ -143,6 +148,7 @@ class Inspection:
         self._disk = disk
         self._identity = identity
         self._entries = entries
+        self._metadata_log = cache(partial(self._log, METADATA_GROUP))
         self._metadata = cache(self._replay_metadata)
 
     def own_replica(self, group: GroupId) -> ReplicaReport:
@@ -150,7 +156,7 @@ class Inspection:
         row = self._entries.get(group, manifest.NOTHING)
         if group == METADATA_GROUP:
             return self._report(
-                group, row.replica or self._identity.metadata_replica(), self._log(group)
+                group, row.replica or self._identity.metadata_replica(), self._metadata_log()
             )
         report = self._report(group, row.replica, self._log(group))
         if not row.is_finished:
@@ -229,9 +235,30 @@ class Inspection:
             )
             if "access-control" in self._disk.names("") and not self._metadata().is_secured:
                 yield "all users are lost: start the node with --admin-password-file, or it is open to anyone"
+        if salvaged.bodies is not None:
+            yield from self._forgotten_queues(salvaged.bodies)
         rule = levels.KEPT_FILES
         if salvaged.bodies and salvaged.bodies.commands() and not rule.at(self._identity.level):
             yield f"its recovery raises the feature level to {rule.level}, which every node must then support"
+
+    def _forgotten_queues(self, bodies: SalvagedBodies) -> Iterator[str]:
+        """Describe the messages of queues whose creation is among the dropped entries of group 0."""
+        if METADATA_GROUP not in manifest.groups_here(self._disk):
+            return
+        try:
+            log = self._metadata_log()
+        except OSError:  # Group 0 cannot be recovered here then.
+            return
+        if log.last.index == log.known_index:
+            return
+        metadata = self._metadata()
+        forgotten = tuple(
+            each
+            for each in bodies.retained()
+            if metadata.queue_by_id(each.queue) is None and not metadata.was_deleted(each.queue)
+        )
+        for partition, offsets in by_partition(forgotten, self._queue_name):
+            yield f"lost with their queue if group 0 is recovered here: {partition}: {offsets}"
 
     def _queue_name(self, queue: QueueId) -> str:
         found = self._metadata().queue_by_id(queue)
@@ -241,5 +268,5 @@ class Inspection:
         """The metadata as far as this directory has them."""
         machine = MetadataMachine(self._identity.first_cluster, self._identity.first_members())
         with suppress(RaftqError, OSError):
-            replayed(self._log(METADATA_GROUP), machine)
+            replayed(self._metadata_log(), machine)
         return machine

@@ -32,7 +32,7 @@ class LostMessages(NamedTuple):
 
     def describe(self, name_of: Callable[[QueueId], str]) -> Iterator[str]:
         """Describe the loss, in one line for each partition."""
-        for partition, offsets in _by_partition(self.ranges, name_of):
+        for partition, offsets in by_partition(self.ranges, name_of):
             yield f"lost messages of {partition}: {offsets}"
         if self.dropped_entries:
             yield (
@@ -40,13 +40,14 @@ class LostMessages(NamedTuple):
                 "the first of them is lost. Whatever they did is undone, although it may have been "
                 "acknowledged"
             )
-        for partition, offsets in _by_partition(self.dropped, name_of):
+        for partition, offsets in by_partition(self.dropped, name_of):
             yield f"dropped messages of {partition}: {offsets}"
 
 
-def _by_partition(
+def by_partition(
     ranges: tuple[LostRange, ...], name_of: Callable[[QueueId], str]
 ) -> Iterator[tuple[str, str]]:
+    """Name each partition of these sorted ranges, and list its offsets."""
     for (queue, partition), of_partition in groupby(ranges, lambda each: each[:2]):
         rows = list(of_partition)
         listed = [

@@ -74,11 +74,15 @@ from raftq.ids import (
     Term,
 )
 from raftq.limits import FORMAT_VERSION, MIB
+from raftq.log_replay import Replay
+from raftq.metadata import MetadataMachine
+from raftq.queue.machine import QueueMachine
 from raftq.raft import Membership, SnapshotMeta
 from raftq.raft import membership as memberships
 from raftq.raft.entry import COMMANDS, MEMBERSHIP, Command, Entry
 from raftq.server.replicas import copying, manifest, rejoin
 from raftq.server.replicas.appending import append_entry, in_entries
+from raftq.server.replicas.bodies import replayed
 from raftq.server.replicas.inspection import Inspection, ReplicaReport, SalvagedReplica, inspect_all
 from raftq.server.replicas.losses import LostMessages
 from raftq.server.replicas.manifest import ManifestEntry, amnesia_path
@@ -457,15 +461,31 @@ class _ReplicaRebuild:
         if bodies is not None and bodies.uses_kept_files:
             copying.store_kept_files(disk, log, bodies, self._copy)
         appended = self._append(salvaged, self._copy, incarnation)
-        if bodies is not None and bodies.truncates:
-            # The log before the snapshot is gone, so without a second one, damage to it would cost the state.
-            for entry in appended:
-                bodies.replay.apply(entry)
-            last = appended[-1]
-            meta = SnapshotMeta(last.index, last.term, last.chain, last.log_time, self._alone(log))
-            slices = bodies.replay.machine.snapshot()
-            copying.write_snapshot(disk, self._copy, meta, slices, incarnation=incarnation)
+        if not log.is_replayable:
+            self._write_second_snapshot(salvaged, appended)
         disk.sync_directory(self._copy)
+
+    def _write_second_snapshot(self, salvaged: SalvagedReplica, appended: list[Entry]) -> None:
+        """Write a snapshot at the end of the copy. With only one, a flipped bit in it would cost the whole state."""
+        log, identity = salvaged.log, self._identity
+        replay: Replay[QueueMachine] | Replay[MetadataMachine]
+        if salvaged.bodies is None:
+            replay = replayed(
+                log, MetadataMachine(identity.first_cluster, identity.first_members())
+            )
+        else:
+            replay = salvaged.bodies.replay
+        for entry in appended:
+            replay.apply(entry)
+        last = appended[-1]
+        meta = SnapshotMeta(last.index, last.term, last.chain, last.log_time, self._alone(log))
+        copying.write_snapshot(
+            self._disk,
+            self._copy,
+            meta,
+            replay.machine.snapshot(),
+            incarnation=self._row.incarnation,
+        )
 
     def _append(self, salvaged: SalvagedReplica, directory: str, incarnation: int) -> list[Entry]:
         """Append those of the recovery's entries that the log lacks, and return them."""
@@ -478,6 +498,8 @@ class _ReplicaRebuild:
         kept = [each for index, each in log.memberships() if index <= log.last.index]
         if kept[-1].voters != alone.voters:
             pending.insert(0, (MEMBERSHIP, [Command(memberships.encode(alone)), self._record(log)]))
+        uses_kept_files = bodies is not None and bodies.uses_kept_files
+        gets_snapshot = directory == self._copy and not log.is_replayable
         appended = []
         for kind, commands in pending:
             with closing(self._open(directory, incarnation)) as opened:
@@ -488,7 +510,7 @@ class _ReplicaRebuild:
                     # The far higher term marks each entry as a recovery's.
                     term=Term(opened.state.term + TERM_STEP),
                     log_time=Micros(0),
-                    commits=bool(headers) or (bodies is not None and bodies.uses_kept_files),
+                    commits=bool(headers) or uses_kept_files or gets_snapshot,
                 )
             appended.append(entry)
         return appended
