@@ -327,6 +327,16 @@ def test_a_single_server_says_how_to_recover():
         assert "raftq cluster recover" in world.group("n1", 1).maintenance.repair.health
 
 
+def test_a_tail_that_a_power_cut_takes_after_the_decision_does_not_stop_the_node():
+    with backlog().copy() as world:
+        offline = Offline(world, "n1")
+        offline.decide([1])
+        path, position = find_body(offline.disk, ORDERS[-1])
+        offline.disk.zero(path, position, len(offline.disk.contents(path)))
+        world.start()
+        expect_orders(world, ORDERS[:-1])
+
+
 def test_a_copy_of_a_compacted_log_has_two_snapshots():
     with aged().copy() as world:
         disk = world.machines["n1"].disk

@@ -432,8 +432,9 @@ class _ReplicaRebuild:
         log = SalvagedLog(self._disk, row.source or self._directory, incarnation=incarnation)
         salvaged = SalvagedReplica(row.group, log)
         # A read error looks like damage, and must not cost data for good.
+        # A sound log may be shorter, because a power cut has taken entries that were never synced.
         keeps_less = any(
-            log.last.index < each.last_index
+            (log.last.index < each.last_index and (log.read_errors or not log.is_as_stored))
             or salvaged.losses.discarded_messages > each.discarded_messages
             for each in self._decision.listed
             if each.group == row.group
