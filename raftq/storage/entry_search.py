@@ -8,7 +8,7 @@ patches whose checksums fail. It may find several entries for one index. `salvag
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftq.errors import Corrupted
 from raftq.ids import Index, Term
@@ -22,6 +22,7 @@ from raftq.raft.entry import (
     verify,
 )
 from raftq.storage import patch as patches
+from raftq.storage.entry_copies import EntryCopies, EntryCopy, RowsByIndex
 from raftq.storage.entry_flips import correct_entry, delimited, follows
 from raftq.storage.offline import OfflineFile, OpenFile
 from raftq.storage.segment import (
@@ -38,27 +39,6 @@ from raftq.storage.unit import TRUNCATE, UNIT_HEADER_BYTES, UnitHeader, records,
 _ENTRY_START: Final = re.compile(rb"(?s).{4}\x01[\x00-\x02]\x01[\x00\x01].{6}\x00\x00")
 """An entry's length, version, kind, hash, flags and index."""
 _PATCH_PREVIOUS_CHAIN: Final = slice(32, 48)
-
-
-class EntryCopy(NamedTuple):
-    """One stored copy of an entry."""
-
-    index: Index  # type: ignore[assignment]  # Shadows tuple.index.
-    term: Term
-    chain: bytes
-    previous_chain: bytes | None
-    """The chain hash from which it verifies, if that is known."""
-    is_intact: bool
-    """If not, any of its fields may be wrong."""
-    is_own: bool
-    """Its position shows that it is an entry of this replica, and not a part of a message."""
-    is_whole: bool
-    is_membership: bool
-    name: str
-    position: int
-    size: int
-    corrected: bytes = b""
-    """Its bytes, if a flipped bit was corrected."""
 
 
 class EntrySearch:
@@ -86,9 +66,13 @@ class EntrySearch:
         self._log_time = 0
         """That of the last entry in a valid unit."""
         self._reading: tuple[str, OfflineFile] | None = None
-        self.copies: dict[Index, list[EntryCopy]] = {}
-        self.committed = dict(chains)
+        self.copies = EntryCopies()
+        self._unlinked: set[Index] = set()
+        """The entries with a copy that does not follow from the entry before it in its file."""
+        self.committed = RowsByIndex(len(GENESIS))
         """The chain hashes that snapshots and commit marks vouch for."""
+        for index, chain in chains.items():
+            self.committed[index] = chain
         self.term = Term(0)
         """The highest term that the replica has recorded."""
         self.newest_segment = 0
@@ -162,8 +146,9 @@ class EntrySearch:
     def _note_header(self, header: UnitHeader) -> None:
         self._continue_after(header.last_index, header.last_chain)
         self.term = max(self.term, header.term)
-        if header.commit_chain != GENESIS:  # A writer that lacks the hash records zeros.
-            self.committed.setdefault(header.commit_index, header.commit_chain)
+        # A writer that lacks the hash records zeros.
+        if header.commit_chain != GENESIS and header.commit_index not in self.committed:
+            self.committed[header.commit_index] = header.commit_chain
 
     def _search_patch(self, name: str, file: OfflineFile) -> None:
         position = patches.PATCH_HEADER_BYTES
@@ -215,7 +200,9 @@ class EntrySearch:
             position += entry.size
 
     def _add(self, copy: EntryCopy) -> None:
-        self.copies.setdefault(copy.index, []).append(copy)
+        self.copies.add(copy)
+        if copy.previous_chain is None:
+            self._unlinked.add(copy.index)
         self._continue_after(copy.index, copy.chain)
 
     def _continue_after(self, index: int, chain: bytes) -> None:
@@ -224,21 +211,22 @@ class EntrySearch:
 
     def _link_across_files(self) -> None:
         """Verify the entries whose predecessors are not just before them, as after a tail truncation."""
-        for index, copies in self.copies.items():
-            for number, copy in enumerate(copies):
+        for index in sorted(self._unlinked):
+            for number, copy in enumerate(self.copies.of(index)):
                 if copy.previous_chain is not None:
                     continue
                 with suppress(Corrupted, OSError):
                     data = bytearray(self.read(copy).vectors[0])
                     for chain in self._chains_at(Index(index - 1)):
                         if follows(data, 0, chain):
-                            copies[number] = copy._replace(previous_chain=chain, is_intact=True)
+                            linked = copy._replace(previous_chain=chain, is_intact=True)
+                            self.copies.replace(number, linked)
         self.close()
 
     def _chains_at(self, index: Index) -> Iterator[bytes]:
         if index in self.committed:
             yield self.committed[index]
-        for copy in self.copies.get(index, ()):
+        for copy in self.copies.of(index):
             yield copy.chain
 
 

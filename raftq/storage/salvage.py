@@ -15,7 +15,8 @@ offsets of the real ones. So an entry is used only if it is *confirmed* by one o
    such an entry, although it may not be committed.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import itertools
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from typing import Final, TypeVar
 
@@ -27,7 +28,8 @@ from raftq.raft.entry import GENESIS, Entry, commands
 from raftq.raft.membership import Membership
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage import small_file
-from raftq.storage.entry_search import EntryCopy, EntrySearch
+from raftq.storage.entry_copies import ChosenCopies, EntryCopy
+from raftq.storage.entry_search import EntrySearch
 from raftq.storage.offline import OfflineFile
 from raftq.storage.reader import read_replica
 from raftq.storage.recovery import MEMBERS
@@ -105,8 +107,11 @@ class SalvagedLog:
         self.base = self._unbroken_from()
         """The entry before the unbroken log."""
         self.term = max(stored.term, search.term, self.last.term)
-        self.commit_index = min(max(search.committed), self.last.index)
-        self.known_index = max(stored.last_index, *search.committed, *self.confirmed)
+        last_committed = max(search.committed)
+        self.commit_index = min(last_committed, self.last.index)
+        self.known_index = max(
+            stored.last_index, last_committed, max(self.confirmed, default=Index(0))
+        )
         """The last entry that the replica is known to have had."""
 
     def open_file(self, name: str) -> OfflineFile:
@@ -128,8 +133,9 @@ class SalvagedLog:
     def entries(self, after: int, through: int = _NO_END) -> Iterator[tuple[EntryCopy, Entry]]:
         """Read the confirmed entries in (after, through]. Raises: Corrupted, OSError."""
         with closing(self._search):
-            for index, copy in self.confirmed.items():
+            for index in self.confirmed:
                 if after < index <= through:
+                    copy = self.confirmed[index]
                     yield copy, self._search.read(copy)
 
     def chain(self, index: Index) -> bytes:
@@ -155,7 +161,7 @@ class SalvagedLog:
         """The first and last index of each run of lost entries that compaction does not explain."""
         expected = min(self.stored.released, self.snapshot.index) + 1
         intact = (index for index, copy in self.confirmed.items() if copy.is_intact)
-        for index in (*intact, self.known_index + 1):
+        for index in itertools.chain(intact, (self.known_index + 1,)):
             if index > expected:
                 yield expected, index - 1
             expected = max(expected, index + 1)
@@ -188,22 +194,30 @@ class SalvagedLog:
                     pass
                 yield meta
 
-    def _confirm(self, snapshots: Iterable[SnapshotMeta]) -> dict[Index, EntryCopy]:
+    def _confirm(self, snapshots: Iterable[SnapshotMeta]) -> ChosenCopies:
         search, stored = self._search, self.stored
-        indexes = sorted(search.copies, reverse=True)
+        copies, snapshot_index = search.copies, self.snapshot.index
+
+        def chain_after_snapshot(index: Index) -> bytes | None:
+            is_last = index == stored.last_index
+            return search.committed.get(index, stored.last_chain if is_last else None)
+
         # The end of the log vouches for nothing up to the snapshot, which may be of another leader's log.
         later = _confirmed_among(
-            (search.copies[index] for index in indexes if index > self.snapshot.index),
-            chains={stored.last_index: stored.last_chain} | search.committed,
+            (copies.of(index) for index in copies.descending() if index > snapshot_index),
+            chain_at=chain_after_snapshot,
             # In a sound log, what follows the end is a torn write.
             term_ends={} if self._is_sound else {search.term: _NO_END},
         )
         earlier = _confirmed_among(
-            (search.copies[index] for index in indexes if index <= self.snapshot.index),
-            chains=search.committed,
+            (copies.of(index) for index in copies.descending() if index <= snapshot_index),
+            chain_at=search.committed.get,
             term_ends={meta.term: meta.index for meta in snapshots},
         )
-        return {copy.index: copy for copy in reversed([*later, *earlier])}
+        confirmed = ChosenCopies(copies)
+        for index, number in itertools.chain(later, earlier):
+            confirmed.choose(index, number)
+        return confirmed
 
     def _last_replayable(self) -> SnapshotMeta:
         """The end of the log that follows the snapshot without a gap. Its log time is not filled in."""
@@ -232,14 +246,14 @@ class SalvagedLog:
 def _confirmed_among(
     descending: Iterable[list[EntryCopy]],
     *,
-    chains: Mapping[Index, bytes],
+    chain_at: Callable[[Index], bytes | None],
     term_ends: dict[Term, Index],
-) -> Iterator[EntryCopy]:
-    """Choose the best confirmed copy of each index. `term_ends` has each term's last confirmed index."""
+) -> Iterator[tuple[Index, int]]:
+    """Yield each index with the number of its best confirmed copy. `term_ends` has each term's last confirmed index."""
     following: EntryCopy | None = None
     for copies in descending:
         index = copies[0].index
-        chain = chains.get(index)
+        chain = chain_at(index)
         if chain is None and following is not None and following.index == index + 1:
             chain = following.previous_chain
         if chain is not None:
@@ -252,7 +266,7 @@ def _confirmed_among(
         if following is not None:
             if following.is_intact:
                 term_ends.setdefault(following.term, index)
-            yield following
+            yield index, copies.index(following)
 
 
 def _quality(copy: EntryCopy) -> tuple[bool, bool, int]:

@@ -1,5 +1,7 @@
 """The salvage of a log uses every entry that is confirmed, and none that a later leader may have replaced."""
 
+import tracemalloc
+
 import pytest
 
 from raftq import batch
@@ -213,3 +215,17 @@ def test_two_flipped_bits_are_left_as_they_are():
     damaged = bytes(data)
     assert not correct_entry(data, 0, GENESIS, in_bodies=True)
     assert data == damaged
+
+
+def test_an_entry_takes_little_memory(directory):
+    entries = following(START, *[1] * 2_000)
+    for entry in entries:
+        directory.write([entry], commit=entry)
+    tracemalloc.start()
+    try:
+        log = SalvagedLog(directory.disk, "group-1")
+        held_bytes, _peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert log.last.index == len(entries)
+    assert held_bytes < 300 * len(entries)
