@@ -298,7 +298,7 @@ class EntryIndex:
 
     def restore(self, first: Index, lengths: "array[int]") -> None:
         """Read the lost entries from `first` on from their segment again, where they have these lengths."""
-        at = first - self._origin - 1
+        at = self._row(first)
         self._lengths[at : at + len(lengths)] = lengths
         self._fill(first, Index(first + len(lengths) - 1))
 

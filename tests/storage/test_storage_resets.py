@@ -306,6 +306,20 @@ def test_skipped_entries_take_one_row_and_are_located_like_lost_ones(seed):
             assert list(index.containing(file, [start + 3])) == [(at, start)]
 
 
+def test_entries_after_a_skipped_range_return_after_a_read_error(peer):
+    world = follower(30)
+    install(world, peer, 70)
+    fetch(world, peer, 30, 70)
+    append(world, 10)
+    world.disk.unreadable.add("segment-")
+    world.log.record_damage(73, 75, "a read has failed")
+    assert world.log.unreadable.count
+    world.disk.unreadable.clear()
+    list(world.log.unreadable.read_again())
+    assert not world.log.holes
+    assert len(world.log.entries(71, 81, 1 << 20)) == 10
+
+
 def extend_back(world: World, peer: World, index: int) -> None:
     base = SnapshotMeta(index, 0, peer.writer.chain_at(index), 0, MEMBERS)
     world.log.compaction.begin_before(base)
