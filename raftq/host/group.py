@@ -217,6 +217,7 @@ class Group:
         )
         may_vote = may_vote and not log.is_amnesiac  # It lost state, so it may have voted already.
         self.raft: Raft = self._make_core(log.state, environment.entropy.below, may_vote=may_vote)
+        self.raft.recall_commit(log.commit_index, log.commit_chain)
         self.delays_changed()
         self.deadline: Micros = self._clock.monotonic()
         """When the host runs an iteration even without a `wake`."""
@@ -302,6 +303,7 @@ class Group:
         old = self.raft
         state = HardState(old.term, old.vote, old.commit_index, old.persistence.seq)
         core = self._make_core(state, draw, may_vote=old.may_vote)
+        core.recall_commit(old.commit_index, old.commit_chain)
         core.applied_index = max(core.applied_index, self.applied_index)
         core.apply_next = Index(core.applied_index + 1)
         self.raft = core

@@ -431,6 +431,14 @@ class Raft(Replica):
         """Record that the log has a newer snapshot."""
         self.log.compacted()
 
+    def recall_commit(self, index: Index, chain: bytes) -> None:
+        """Supply a new core with the chain at its commit index, because that entry may be unreadable.
+
+        Without it, the next heartbeat would look like a divergence, here or on this replica's followers.
+        """
+        if index == self.commit_index:
+            self.commit_chain = chain
+
     def repaired(self) -> None:
         """Record that the log's damaged entries are readable again."""
         self.log.damaged = Index(0)

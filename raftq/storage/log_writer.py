@@ -480,6 +480,11 @@ class LogWriter:
     def commit_index(self) -> Index:
         return self._commit[0]
 
+    @property
+    def commit_chain(self) -> bytes:
+        """The chain value at `commit_index`, which is known without a read."""
+        return self._commit[1]
+
     def set_commit(self, index: Index, chain: bytes) -> None:
         """Record the newest commit, for the next unit or idle mark."""
         if index > self._commit[0]:

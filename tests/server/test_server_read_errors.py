@@ -6,11 +6,12 @@ from dataclasses import replace
 
 import pytest
 from support.kept_files import EVENTS, TUNING, age, check_all_is_there, find, kept_paths
+from support.lost_majority import Offline
 from support.server_world import NAMES, SECOND, World
 
 from raftq.errors import RaftqError
 from raftq.host.repair import rereader
-from raftq.server.replicas import opening
+from raftq.server.replicas import opening, recover
 from raftq.sim.environment.disk import SimDisk, SimFile
 from raftq.storage.group_log import Condition
 from raftq.storage.snapshots import SnapshotWriter
@@ -50,6 +51,13 @@ async def send_orders(client):
 
 async def check_orders(client):
     assert [each.body async for each in client.reader("orders", follow=False)] == ORDERS
+
+
+async def settle_and_age(client):
+    await client.create_queue("audited", audit_retention="1d")
+    await client.send("audited", b"settled long ago")
+    await client.ack(await client.receive("audited", wait=5))
+    await age(client)
 
 
 def try_to_read(world):
@@ -205,14 +213,8 @@ def test_a_whole_unreadable_segment_is_fetched_and_its_patch_is_read_again():
 
 @CLUSTERS
 def test_unreadable_kept_files_lose_no_settled_message(names):
-    async def audit(client):
-        await client.create_queue("audited", audit_retention="1d")
-        await client.send("audited", b"settled long ago")
-        await client.ack(await client.receive("audited", wait=5))
-        await age(client)
-
     with World(*names, groups=1, tuning=TUNING) as world:
-        world.carry_out(audit)
+        world.carry_out(settle_and_age)
         world.run(5)
         for disk, log in zip(disks(world), logs(world), strict=True):
             path, _ = find(disk, b"settled long ago")
@@ -271,6 +273,52 @@ def test_an_error_just_after_a_repair_of_the_last_entry_passes(monkeypatch):
         disk.unreadable.clear()
         wait_until_healthy(world)
         assert group.raft.log.last_log_time >= log_time
+
+
+def test_a_new_core_knows_the_chain_of_an_unreadable_commit():
+    with with_orders() as world:
+        name = world.leader(1)
+        group, machine = world.group(name, 1), world.machines[name]
+        for other in set(NAMES) - {name}:
+            world.kill(other)
+        world.connect(name).ask_publish({"id": 1}, [b"never committed"])
+        world.until(lambda: not group.leading and group.raft.is_settled)
+        old = group.raft
+        assert old.commit_index < old.last_index
+        machine.disk.unreadable.add("group-1/")
+        machine.process.call(group._replace_core, lambda _: 0)
+        assert group.raft.commit_chain == old.commit_chain
+
+
+@pytest.mark.parametrize("body", [b"settled long ago", EVENTS[3]], ids=["settled", "needed"])
+def test_a_recovery_leaves_a_bad_sector_of_a_kept_file_behind(monkeypatch, body):
+    real = SimFile.read
+
+    def read(file, position, length):
+        if file._inode is inode and position <= at < position + length:
+            raise OSError(errno.EIO, "Input/output error")
+        return real(file, position, length)
+
+    def recover_group(environment):
+        identity, reports = recover.examine(environment)
+        recover.decide(environment, identity, reports, [1])
+        recover.finish(environment)
+
+    with World("n1", groups=1, tuning=TUNING) as world:
+        world.carry_out(settle_and_age)
+        world.run(5)
+        world.kill("n1")
+        [disk] = disks(world)
+        path, at = find(disk, body)
+        inode = disk._inode(path)
+        monkeypatch.setattr(SimFile, "read", read)
+        Offline(world, "n1").run(recover_group)
+        world.start()
+        world.leader(1)
+        scrub(world)
+        world.run(2)
+        wait_until_healthy(world)
+        assert world.group("n1", 1).leading
 
 
 # --- At the start -------------------------------------------------------------------------------

@@ -59,6 +59,8 @@ class SalvagedBodies:
         self.kept_files: list[KeptFile] = []
         """The listed kept files that stay in use."""
         self._sound_files: set[int] = set()
+        self.unreadable_files: set[int] = set()
+        """The kept files with read errors. They are replaced, or a node would wait for them and then exit."""
         self.moved_bytes = 0
         """The size of the batches that `moved` yields."""
         self.lost: tuple[LostRange, ...] = ()
@@ -147,6 +149,7 @@ class SalvagedBodies:
         files = KeptFiles(log.names, log.open_file)
         for file in list(files.files.values()):
             self._take_kept_file(files, file)
+        self.unreadable_files |= files.unreadable_files
         moved: _Offsets = defaultdict(RangeSet)
         for key, found in self.moved():
             moved[key].include(found.base_offset, _stop_of(found))
@@ -159,6 +162,9 @@ class SalvagedBodies:
         for piece in file.pieces:
             if damage := files.verify(piece):
                 files.exclude(damage)
+        if any(piece in files.unreadable_pieces for piece in file.pieces):
+            self.unreadable_files.add(file.number)
+            return
         newest = max(max(files.table(piece).indexes, default=0) for piece in file.pieces)
         if newest > self._log.last.index:
             return  # Its offsets will be used again, so a read could return the wrong body.
@@ -178,9 +184,9 @@ class SalvagedBodies:
         log = self._log
         for key, found in self._batches_in_entries():
             yield key, found, found.index > log.stored.released
-        for key, found in self._batches_in_unsound_files():
+        for number, key, found in self._batches_in_unsound_files():
             if found.index <= log.base.index:
-                yield key, found, False
+                yield key, found, number in self.unreadable_files
 
     def _stops_after_the_end(self) -> Iterator[tuple[PlacementKey, int]]:
         """Yield the offset after each batch of the dropped entries, whether its body is intact or not."""
@@ -194,7 +200,7 @@ class SalvagedBodies:
                 if copy.is_intact or stamp.base_offset == next_offsets.get(key, 0):
                     next_offsets[key] = Offset(stamp.base_offset + stamp.count)
                     yield key, next_offsets[key]
-        for key, found in self._batches_in_unsound_files():
+        for _, key, found in self._batches_in_unsound_files():
             if found.index > log.last.index:
                 yield key, _stop_of(found)
 
@@ -231,12 +237,13 @@ class SalvagedBodies:
     def _log_start(self, key: PlacementKey) -> Offset:
         return self._log_starts.get(key, self._partitions[key].end)
 
-    def _batches_in_unsound_files(self) -> Iterator[tuple[PlacementKey, StoredBatch]]:
-        """Yield what is intact in the kept files that are damaged or not in use."""
+    def _batches_in_unsound_files(self) -> Iterator[tuple[int, PlacementKey, StoredBatch]]:
+        """Yield what is intact in the kept files that are damaged or not in use, with each file's number."""
         for number in map(number_of, self._log.names):
             if number is not None and number not in self._sound_files:
                 with suppress(OSError), closing(self._log.open_file(file_name(number))) as file:
-                    yield from intact_batches(file, number)
+                    for key, found in intact_batches(file, number):
+                        yield number, key, found
 
     def _is_wanted(self, key: PlacementKey, found: StoredBatch, *, is_history: bool) -> bool:
         needs = self._partitions.get(key)

@@ -100,7 +100,8 @@ class SalvagedReplica:
         may_be_cut = bool(log.read_errors) and not log.is_as_stored
         self.needs_consent = is_log_cut or may_be_cut or bool(self.losses.ranges)
         is_elsewhere = log.directory != group_directory(group)
-        self.needs_copy = is_elsewhere or not log.is_as_stored or bool(bodies and bodies.truncates)
+        moves_bodies = bodies is not None and (bodies.truncates or bool(bodies.unreadable_files))
+        self.needs_copy = is_elsewhere or not log.is_as_stored or moves_bodies
 
     def needed_bytes(self) -> int:
         """The free disk space that the recovery takes. Raises: OSError."""
