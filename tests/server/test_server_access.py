@@ -8,6 +8,7 @@ import pytest
 from support.lost_majority import Offline
 from support.secured_world import PASSWORD, SecuredWorld, verifier
 from support.server_world import NAMES, SECOND, bodies_of
+from support.stopped_cluster import stored_entries
 
 from raftq import AccessDenied, AuthenticationFailed, Busy, Quota, RaftqError, Throttled
 from raftq.client.producing.send_queue import SendQueue
@@ -325,6 +326,29 @@ def test_a_cluster_recovered_from_one_node_stays_secured(world):
     world.start("n1")
     assert isinstance(anonymous_hello(world, "n1"), AuthenticationFailed | Busy)
     assert world.call(lambda shop: shop.send("orders", b"x"), "shop").offset == 0
+
+
+def test_a_recovery_that_loses_all_users_admits_nobody_until_there_is_a_password(world):
+    world.run(1)
+    for name in NAMES:
+        world.kill(name)
+    offline = Offline(world, "n1")
+    for path, position, entry in list(stored_entries(offline.disk, "group-0")):
+        if b"admin" in bytes(entry.vectors[0]):
+            offline.disk.zero(path, position + 40, position + 56)
+    assert "all users are lost" in offline.holdings()[0].problems[-1]
+    offline.decide([0, 1], accepts_loss=True)
+    with_password, world.settings = world.settings, {}
+    world.start("n1")
+    world.run(5)
+    assert isinstance(anonymous_hello(world, "n1"), AuthenticationFailed)
+    assert "--admin-password-file" in world.nodes["n1"].access.not_ready()[0]
+    world.kill("n1")
+    world.settings = with_password
+    world.start("n1")
+    world.run(5)
+    assert world.login().control(do="whoami")["name"] == "admin"
+    assert "users-lost" not in offline.disk.names("")
 
 
 def test_a_long_poll_ends_when_another_request_notices_the_revocation_first(world, monkeypatch):

@@ -4,6 +4,9 @@ A node with stale metadata must not take a secured cluster for an open one, yet 
 work without the metadata leader. So the first user is created only after every member has stored a
 marker file, and a node with the marker first confirms that its metadata is recent (`confirmation.py`). A
 node that joins later trusts its copy once that contains its own admission, which comes after the first user.
+
+A forced recovery from a damaged metadata log may lose all users. It then leaves a second marker, with which the
+node admits nobody until there is an administrator again.
 """
 
 from collections.abc import Callable
@@ -14,6 +17,7 @@ from raftq.security.permissions import ADMIN, NOBODY, REGISTRY, REGISTRY_USER, U
 from raftq.security.records import Account, SecurityTables
 from raftq.security.scram import TOKEN_LOGIN
 from raftq.server.context import NodeContext
+from raftq.server.replicas.manifest import USERS_LOST
 from raftq.storage import small_file
 
 MARKER: Final = "access-control"
@@ -37,6 +41,7 @@ class AccessPolicy:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._has_marker = MARKER in context.environment.disk.names("")
+        self.has_lost_users = USERS_LOST in context.environment.disk.names("")
         self._users: dict[int, User] = {}
         self.on_marker: Callable[[], None] = lambda: None
         self.revision = 0
@@ -46,7 +51,8 @@ class AccessPolicy:
 
     @property
     def requires_login(self) -> bool:
-        return self.is_secured or self._context.config.admin_verifier is not None
+        has_password = self._context.config.admin_verifier is not None
+        return self.is_secured or has_password or self.has_lost_users
 
     @property
     def needs_confirmation(self) -> bool:
@@ -67,6 +73,9 @@ class AccessPolicy:
             if self.is_secured:
                 with suppress(OSError):  # Only a node that joined later lacks it.
                     self.store_marker()
+                    if self.has_lost_users:
+                        self.has_lost_users = False
+                        self._context.environment.disk.remove(USERS_LOST)
         own = machine.node(identity.name) if machine is not None else None
         is_admitted = (own is not None and own.incarnation == identity.incarnation) or (
             identity.state == "active"

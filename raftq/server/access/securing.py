@@ -60,6 +60,8 @@ class SecuritySetup:
         # `admin_verifier` is the SCRAM verifier of the configured admin password.
         self.pending = "the node is starting" if context.config.admin_verifier else None
         """Why the configured admin password has not been applied yet."""
+        if policy.has_lost_users and self.pending is None:
+            self.pending = "a recovery has lost all users; restart it with --admin-password-file"
 
     @serves(ops.PREPARE_ACCESS_CONTROL)
     async def _prepare_access_control(self, _call: ServerCall, _fields: ops.Empty) -> ops.Prepared:
@@ -79,9 +81,14 @@ class SecuritySetup:
         Raises: Busy unless the cluster is secured, or all its nodes are up and upgraded.
         """
         prepared = []
+        given_up: list[int] = []
         if not self._policy.is_secured:
             machine, own = self._router.metadata(), self._context.config.name
             peers = [node.name for node in machine.nodes() if node.is_member and node.name != own]
+            if self._policy.has_lost_users:
+                # The recovery has shut out the other nodes, and only an administrator can replace them.
+                given_up = [node.incarnation for node in machine.nodes() if node.name in peers]
+                peers = []
             if down := [peer for peer in peers if peer not in self._context.host.links.up()]:
                 raise Busy(f"securing a cluster needs every node; start {', '.join(down)}")
             if not levels.USERS.at(machine.level):
@@ -89,7 +96,7 @@ class SecuritySetup:
             prepared = [self._prepare()]
             for peer in peers:
                 prepared.append(await self._calls.peer(peer, ops.PREPARE_ACCESS_CONTROL()))
-        incarnations = tuple(each["incarnation"] for each in prepared)
+        incarnations = (*(each["incarnation"] for each in prepared), *given_up)
         await self._calls.propose(CreateUser(name, verifier, mode, incarnations))
         self._trail.record(
             "reset_admin_password" if mode == "reset" else "secure_cluster", user=name

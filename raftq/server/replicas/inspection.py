@@ -120,6 +120,16 @@ class SalvagedReplica:
         return sum(map(len, self.bodies.replay.machine.snapshot()))
 
 
+def loses_users(disk: Disk, log: SalvagedLog, identity: Identity) -> bool:
+    """Whether damage to this metadata log has taken all users of a cluster that had some. Raises: OSError."""
+    if "access-control" not in disk.names("") or log.is_as_stored:
+        return False
+    machine = MetadataMachine(identity.first_cluster, identity.first_members())
+    with suppress(RaftqError):
+        replayed(log, machine)
+    return not machine.is_secured
+
+
 def stored_copies(disk: Disk, group: GroupId, *, aside_only: bool) -> Iterator[tuple[str, Index]]:
     """Name and last index of each directory of the group, those moved aside included."""
     own = group_directory(group)
@@ -234,8 +244,8 @@ class Inspection:
                 "queues and users that the dropped entries created or changed go back to their "
                 "earlier state; check them before clients connect"
             )
-            if "access-control" in self._disk.names("") and not self._metadata().is_secured:
-                yield "all users are lost: start the node with --admin-password-file, or it is open to anyone"
+        if salvaged.bodies is None and loses_users(self._disk, salvaged.log, self._identity):
+            yield "all users are lost: the node admits nobody until you start it with --admin-password-file"
         if salvaged.bodies is not None:
             yield from self._forgotten_queues(salvaged.bodies)
         rule = levels.KEPT_FILES

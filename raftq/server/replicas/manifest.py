@@ -23,6 +23,8 @@ from raftq.storage import small_file
 
 AMNESIAC: Final = "amnesiac"
 """The file that marks a replica which has lost durable state. Only its name counts."""
+USERS_LOST: Final = "users-lost"
+"""The file that marks a node whose recovery has lost all users. Only its name counts."""
 _PATH: Final = "replicas"
 _ASIDE: Final = ".forgot-"
 

@@ -83,7 +83,13 @@ from raftq.raft.entry import COMMANDS, MEMBERSHIP, Command, Entry
 from raftq.server.replicas import copying, manifest, rejoin
 from raftq.server.replicas.appending import append_entry, in_entries
 from raftq.server.replicas.bodies import replayed
-from raftq.server.replicas.inspection import Inspection, ReplicaReport, SalvagedReplica, inspect_all
+from raftq.server.replicas.inspection import (
+    Inspection,
+    ReplicaReport,
+    SalvagedReplica,
+    inspect_all,
+    loses_users,
+)
 from raftq.server.replicas.losses import LostMessages
 from raftq.server.replicas.manifest import ManifestEntry, amnesia_path
 from raftq.storage import small_file
@@ -411,6 +417,8 @@ class _ReplicaRebuild:
         # The old directory is moved aside only once the copy is complete.
         if row.source or aside not in disk.names(""):
             salvaged = self._salvage(old)
+            if row.group == METADATA_GROUP and loses_users(disk, salvaged.log, self._identity):
+                small_file.save(disk, manifest.USERS_LOST, b"")  # Or the node would admit anyone.
             if not salvaged.needs_copy:
                 self._continue_in_place(salvaged, old)
                 return old
