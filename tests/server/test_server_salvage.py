@@ -219,6 +219,16 @@ def test_an_unlisted_kept_file_supplies_what_a_listed_one_has_lost():
         world.carry_out(check_all_is_there)
 
 
+def test_a_kept_file_that_has_lost_its_end_keeps_the_batches_before_it():
+    with aged().copy() as world:
+        disk = world.machines["n1"].disk
+        path, _ = find(disk, EVENTS[20])
+        disk.truncate(path, len(disk.contents(path)) - 40)
+        force(world, "n1")
+        world.start()
+        world.carry_out(check_all_is_there)
+
+
 def test_a_kept_piece_without_gaps_does_not_need_its_table():
     async def check(client):
         read = [each.body async for each in client.reader("events", start=first, follow=False)]

@@ -6,6 +6,7 @@ corrected, because it would cost all the batches that they describe.
 
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
+from operator import le
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -70,7 +71,40 @@ def _pieces(file: _FileInMemory, number: int) -> list[KeptPiece]:
         size = formats.rows_bytes(file)
         from_the_end = range(file.size() - size, file.size())[::-1]
         correct_bit(file.data, from_the_end, read_rows, cost_bytes=size)
-    return pieces
+    return pieces or list(_without_rows(file, number))
+
+
+def _without_rows(file: _FileInMemory, number: int) -> Iterator[KeptPiece]:
+    """Find the pieces of a file that has lost its end, from its start until one is damaged.
+
+    Only a row names the placement, so these count as the first. A partition that has moved ignores them.
+    """
+    position = 0
+    while (piece := _piece_at(file, position, number)) is not None:
+        yield piece
+        position += piece.batches * formats.TABLE_ROW_BYTES + piece.size
+
+
+def _piece_at(file: _FileInMemory, position: int, number: int) -> KeptPiece | None:
+    """Rebuild a piece's row. Its table ends where a batch begins that matches the table's first line."""
+    for batches in range(1, PIECE_BATCHES + 1):
+        table_bytes = batches * formats.TABLE_ROW_BYTES
+        if not file.data.startswith(batch.MAGIC, position + table_bytes):
+            continue
+        data = file.read(position, table_bytes)
+        piece = KeptPiece._make([0] * len(KeptPiece._fields))._replace(
+            batches=batches, position=position, checksum=xxh3_64_intdigest(data), file=number
+        )
+        with suppress(RaftqError, OverflowError):
+            table = formats.decode_table(piece, data) or PieceTable()
+            first = file.read(position + table_bytes, table.lengths[0])
+            header = batch.verify_checksum(first)
+            is_ascending = all(map(le, table.stops, table.bases[1:]))
+            if is_ascending and xxh3_64_intdigest(first) == table.checksums[0]:
+                return piece._replace(
+                    queue=header.queue, partition=header.partition, size=sum(table.lengths)
+                )
+    return None
 
 
 def _table(file: _FileInMemory, piece: KeptPiece) -> PieceTable | None:
