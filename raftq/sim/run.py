@@ -45,6 +45,7 @@ from raftq.sim.environment.process import PROCESS
 from raftq.sim.environment.trace import Trace, TraceEvent
 from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import (
+    FURTHER_KINDS,
     JUMP_ALL,
     QUIET_SHARE,
     ROLLING_LOSS,
@@ -122,6 +123,9 @@ JUMP_ALL_ONE_IN = 6
 
 MOVES_ONE_IN = 3
 """Of runs that draw from all kinds, this share moves partitions throughout the faults."""
+
+FURTHER_ONE_IN = 2
+"""Of full-length runs that draw from all kinds, this share has its second fault replaced by one of `FURTHER_KINDS`."""
 
 ROLLING_LOSS_ONE_IN = 3
 """Of full-length runs that draw from all kinds, this share has its last fault replaced by `ROLLING_LOSS`."""
@@ -492,6 +496,10 @@ class _SimulationRun:
         if faults and not plan.kinds and not choose.randrange(JUMP_ALL_ONE_IN):
             at = choose.randrange(len(faults))
             faults[at] = faults[at]._replace(kind=JUMP_ALL)
+        further = generator(self.seed, "further faults")
+        is_full_length = _draws_all_faults(plan) and plan.seconds >= SECONDS
+        if is_full_length and len(faults) > 1 and not further.randrange(FURTHER_ONE_IN):
+            (faults[1],) = draw_plan(further, self.duration, faults=1, kinds=FURTHER_KINDS)
         if _draws_rolling_loss(self.seed, plan):
             rolling = generator(self.seed, "rolling loss")
             faults[-1:] = draw_plan(rolling, self.duration, faults=1, kinds=[ROLLING_LOSS])

@@ -8,7 +8,7 @@ from sim_seed import SHORT
 from raftq.host.tuning import Tuning
 from raftq.limits import SECOND
 from raftq.sim import run
-from raftq.sim.faults.plan import KINDS, QUIET_SHARE, Fault
+from raftq.sim.faults.plan import FURTHER_KINDS, KINDS, QUIET_SHARE, Fault
 from raftq.sim.run import SimPlan, run_plan, simulate
 
 FAULTS = 6
@@ -53,6 +53,13 @@ def test_a_node_outlasts_a_full_disk(seed):
     texts = [event.text for event in result.events]
     assert any(text.startswith("disk full node=") for text in texts), "no node raised the alarm"
     assert [text for text in texts if text.startswith("stops: ")] == []
+
+
+def test_read_errors_and_corrupted_state_pass():
+    kinds = [*FURTHER_KINDS, "kill"]
+    result = simulate(3, nodes=3, seconds=6, operations=50, faults=8, kinds=kinds)
+    assert result.violations == ()
+    assert [kind for kind in kinds if f"fault {kind}" not in result.counters] == []
 
 
 def test_a_run_with_few_operations_drains_in_time():

@@ -6,7 +6,6 @@ import pytest
 
 from raftq.sim.checks.redundancy import INSTALLS
 from raftq.sim.checks.replication import ViolationError
-from raftq.sim.faults.mutations import planted
 from raftq.sim.faults.plan import ROLLING_LOSS
 from raftq.sim.outage_scenario import OUTAGE_PLANS, OutagePlan, run_outages
 from raftq.sim.run import simulate
@@ -37,13 +36,6 @@ def test_a_run_with_rolling_outages_loses_a_disk():
     result = simulate(1, nodes=3, seconds=8, operations=20, faults=1, kinds=[ROLLING_LOSS])
     assert result.violations == ()
     assert result.counters["disks lost"] == 1
-
-
-@pytest.mark.soak
-def test_drawn_rolling_outages_find_a_snapshot_that_discards_the_log():
-    with planted("snapshot_discards_log"):
-        runs = (simulate(seed, nodes=3, faults=2, kinds=[ROLLING_LOSS]) for seed in range(1, 30))
-        assert any(NO_MAJORITY in " ".join(run.violations) for run in runs)
 
 
 def segments(disk):

@@ -7,7 +7,7 @@ Rules
 1. A restart is a new process with a new `Node` on the machine's disk; no other state survives.
 2. A node that fails to start, or stops by itself, fails the run, unless the cause is an injected
    sync error, a full disk or its removal. On a full disk it keeps being restarted, as by a
-   supervisor.
+   supervisor. So is one whose start meets an injected read error.
 3. Clients run on their own machines and reach nodes only through the network.
 """
 
@@ -18,6 +18,7 @@ import errno
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from raftq.client.client import AsyncClient
@@ -46,7 +47,7 @@ from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric
 from raftq.sim.faults.clock_jumps import CONFIRM_MICROS
-from raftq.sim.faults.corruption import corrupt
+from raftq.sim.faults.corruption import corrupt, corrupt_state
 from raftq.storage.sizes import Sizes
 from raftq.wire import cbor
 from raftq.wire import operations as ops
@@ -57,6 +58,7 @@ PEER_PORT = 7500
 START_PAUSE_SECONDS = 0.5
 START_PAUSE_MICROS = 500_000
 SETUP_SECONDS = 300
+LAST_COPY = "no rot: it would hit a last copy"
 
 SEGMENT_BYTES = (16 * KIB, 64 * KIB, 256 * KIB)
 RESERVE_BYTES = 1 * MIB
@@ -297,7 +299,13 @@ class SimCluster:
             if name in self.held_back:  # Older releases have no erasure.
                 tuning = replace(tuning, erase_within_micros=0)
             config = replace(config, max_feature_level=level, tuning=tuning)
-            node = Node(environment, config, on_failure=lambda error: self._failed(name, error))
+            try:
+                node = Node(environment, config, on_failure=partial(self._failed, name))
+            except OSError:
+                if not self.has_failing_reads(name):
+                    raise
+                await asyncio.sleep(START_PAUSE_SECONDS)
+                continue
             self.servers[name] = node
             try:
                 await (node.join.run(node.start, send) if joins else node.start())
@@ -309,7 +317,7 @@ class SimCluster:
             except OSError as error:
                 node.close()
                 is_full = error.errno == errno.ENOSPC and name in self._full
-                if not is_full and name not in self._failing:
+                if not (is_full or name in self._failing or self.has_failing_reads(name)):
                     raise
                 await asyncio.sleep(START_PAUSE_SECONDS)
             else:
@@ -524,6 +532,10 @@ class SimCluster:
     def stall_syncs(self, node: str, duration: Micros) -> None:
         self._machines[node].disk.stall(duration)
 
+    def stall_repair(self, node: str, duration: Micros) -> None:
+        for part in ("/patch-", ".kept"):
+            self._machines[node].disk.stall(duration, path_contains=part)
+
     def fail_syncs(self, node: str) -> None:
         self._failing[node] = True
         self._machines[node].disk.fail_syncs(-1)
@@ -563,7 +575,20 @@ class SimCluster:
             machine.disk.end_stalls()
 
     def corrupt(self, node: str, choose: random.Random) -> str:
-        return self.damage(node, corrupt, choose) or "no rot: it would hit a last copy"
+        return self.damage(node, corrupt, choose) or LAST_COPY
+
+    def corrupt_state(self, node: str, choose: random.Random) -> str:
+        return self.damage(node, corrupt_state, choose) or LAST_COPY
+
+    def fail_reads(self, node: str, part: str) -> None:
+        self.monitor.kept.corrupted.add(node)
+        self._machines[node].disk.unreadable.add(part)
+
+    def heal_reads(self, node: str) -> None:
+        self._machines[node].disk.unreadable.clear()
+
+    def has_failing_reads(self, node: str) -> bool:
+        return bool(self._machines[node].disk.unreadable)
 
     def damage(
         self, node: str, fault: Callable[[SimDisk, random.Random], str], choose: random.Random

@@ -93,6 +93,7 @@ class HealthSampler:
             and now >= self._slow_until.get(node, 0)
             and abs(machine.clock.rate - RATE_ONE) <= RATE_ERROR_MAX
             and not cluster.has_failing_syncs(node)
+            and not cluster.has_failing_reads(node)
             and not cluster.has_full_disk(node)
             and all(
                 each.raft.may_vote and not each.maintenance.repair.health

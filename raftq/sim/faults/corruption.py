@@ -1,4 +1,4 @@
-"""Corrupts a simulated replica's files (the fault `rot`). The caller makes sure that another copy remains.
+"""Corrupts a simulated replica's files (`rot`, `rot_state`). The caller makes sure that another copy remains.
 
 A unit is one checksummed write to a log segment. Only interior units are damaged: a later unit is known to
 be synced, so it survives any power loss. Damage at the tail would count as lost durable state.
@@ -10,6 +10,8 @@ from typing import NamedTuple
 
 from raftq.limits import KIB
 from raftq.sim.environment.disk import SimDisk
+from raftq.storage.horizon import HORIZON
+from raftq.storage.recovery import MEMBERS
 from raftq.storage.segment import (
     SEGMENT_HEADER_BYTES,
     UnitScanner,
@@ -17,6 +19,7 @@ from raftq.storage.segment import (
     read_segment_header,
     sequence_of,
 )
+from raftq.storage.snapshots import index_of
 from raftq.storage.unit import UnitHeader, seed_of
 
 SECTOR = 4 * KIB
@@ -38,6 +41,21 @@ def corrupt(disk: SimDisk, choose: random.Random) -> str:
     if not units:
         return "nothing to rot"
     return _damage(disk, directory, choose.choice(units), units, choose)
+
+
+def corrupt_state(disk: SimDisk, choose: random.Random) -> str:
+    """Flip a bit in a replica's snapshot, horizon or first membership. Return a description for the trace."""
+    paths = [path for path in disk.paths() if _is_state(path) and disk.contents(path)]
+    if not paths:
+        return "nothing to rot"
+    path = choose.choice(paths)
+    disk.flip_bit(path, choose.randrange(len(disk.contents(path))), choose.randrange(8))
+    return f"rot: a bit of {path}"
+
+
+def _is_state(path: str) -> bool:
+    name = path.partition("/")[2]
+    return name in {HORIZON, MEMBERS} or index_of(name) is not None
 
 
 def _damage(

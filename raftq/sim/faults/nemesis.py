@@ -42,10 +42,14 @@ THAW_MICROS = 1 * MICROS
 DURING_CHANGES = ("", "kill", "power_loss", "pause", "isolate_leader", "partition")
 """The second fault that strikes while a lost disk is replaced; "" is none."""
 
+UNREADABLE_PARTS = ("", "", "/segment-", "/snapshot-", "kept")
+"""Reads fail in the files whose paths contain one of these."""
+
 ROLLING_POLL_MICROS = 20_000
 ROLLING_PAUSE_MICROS = (5_000, 50_000, 300_000, 1 * MICROS)
 """The longest time from a node's return to the next fault. The short ones end while it still fetches."""
 ROLLING_ROT_ONE_IN = 3
+QUICK_FETCH_ONE_IN = 4
 
 Ending = Callable[[], None]
 """Ends a fault; it is called once."""
@@ -73,6 +77,7 @@ class Nemesis:
         self._rates: dict[str, bool] = {}
         self._wrong_wall: str | None = None
         self._full: dict[str, bool] = {}
+        self._unreadable: dict[str, bool] = {}
         self._ending: dict[int, Ending] = {}
         self._number = 0
         self._is_over = False
@@ -284,13 +289,16 @@ class Nemesis:
             return
         group = choose.choice(groups)
         hosts = cluster.hosts_of(group)
-        *away, last = choose.sample(hosts, len(hosts))
+        away = choose.sample(hosts, len(hosts) - 1)
         for node in away:
             yield from self._outage(node, group, Micros(fault.duration // (len(hosts) + 1)))
             yield choose.randint(1, choose.choice(ROLLING_PAUSE_MICROS))
         if away and not choose.randrange(ROLLING_ROT_ONE_IN):
             survivor = choose.choice(away)
             self._loop.record(cluster.corrupt(survivor, choose), survivor)
+        # A move may have changed the group's nodes meanwhile.
+        hosts = cluster.hosts_of(group)
+        last = choose.choice([node for node in hosts if node not in away] or hosts)
         while last in self._occupied:
             yield ROLLING_POLL_MICROS
         cluster.replace_disk(last)
@@ -308,6 +316,9 @@ class Nemesis:
         try:
             while self._loop.now < until and not is_left_behind():
                 yield ROLLING_POLL_MICROS
+            if self._choose.randrange(QUICK_FETCH_ONE_IN):
+                # A real backlog takes long to fetch, and a simulated one only milliseconds.
+                self._cluster.stall_repair(node, longest)
         finally:
             self._restart(node)
 
@@ -386,6 +397,23 @@ class Nemesis:
     def _rot(self, _fault: Fault) -> None:
         node = self._choose.choice(self._cluster.nodes)
         self._loop.record(self._cluster.corrupt(node, self._choose), node)
+
+    def _rot_state(self, _fault: Fault) -> None:
+        node = self._choose.choice(self._cluster.nodes)
+        self._loop.record(self._cluster.corrupt_state(node, self._choose), node)
+
+    def _read_error(self, fault: Fault) -> Ending:
+        node = self._one_without(self._unreadable)
+        part = self._choose.choice(UNREADABLE_PARTS)
+        self._loop.record(f"reads of *{part}* fail for {fault.duration // 1_000} ms", node)
+        self._cluster.fail_reads(node, part)
+
+        def end() -> None:
+            del self._unreadable[node]
+            self._loop.record("reads work", node)
+            self._cluster.heal_reads(node)
+
+        return end
 
     def _one_with_wrong_wall(self) -> str:
         """The node whose wall clock jumps. It is always the same, so a quorum of clocks stays right."""

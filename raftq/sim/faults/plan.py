@@ -77,8 +77,15 @@ JUMP_ALL = "jump_all"
 ROLLING_LOSS = "rolling_loss"
 """Nodes miss a compaction in turn, and then a disk is lost. It needs most of a full-length run."""
 
+FURTHER_KINDS = {
+    "read_error": FaultShape(1, 10_000, 4 * MICROS),
+    "rot_state": FaultShape(1, 1, 2),
+}
+"""Only full-length runs draw these, so that the plans of short ones stay as they are."""
+
 ALL_KINDS = (
     KINDS
+    | FURTHER_KINDS
     | SCALING_KINDS
     | {JUMP_ALL: FaultShape(2, 500_000, BRIEF_MICROS_MAX)}
     | {ROLLING_LOSS: FaultShape(2, 8 * MICROS, 16 * MICROS)}

@@ -43,6 +43,9 @@ class FaultTarget(Protocol):
     def stall_syncs(self, node: str, duration: Micros) -> None:
         """Delay the next sync of the node's disk by `duration`."""
 
+    def stall_repair(self, node: str, duration: Micros) -> None:
+        """Delay the next sync of a patch and of a kept file, which hold what a replica fetches."""
+
     def fail_syncs(self, node: str) -> None:
         """Fail all syncs with EIO from now on. The node stops at the first failure."""
 
@@ -71,6 +74,14 @@ class FaultTarget(Protocol):
 
     def corrupt(self, node: str, choose: random.Random) -> str:
         """Corrupt a file of the node, running or not. Return a description for the trace."""
+
+    def corrupt_state(self, node: str, choose: random.Random) -> str:
+        """Like `corrupt`, for the snapshots and the small files of a replica."""
+
+    def fail_reads(self, node: str, part: str) -> None:
+        """Fail reads with EIO in the files whose paths contain `part`."""
+
+    def heal_reads(self, node: str) -> None: ...
 
     def jump_wall(self, node: str, by: Micros) -> None: ...
 
