@@ -110,6 +110,8 @@ class LogWriter:
         self._file_bytes = 0
         """The newest segment's file is at least this long."""
         self._next_segment: PreparedSegment | None = None
+        self._unsaved_index: tuple[int, bytes] | None = None
+        """The previous segment's sequence and index, until the newest one is synced."""
         self.synced_segment = 0
         """The newest segment in which a unit has been synced since the log was opened."""
         self.marked_segment = 0
@@ -377,6 +379,7 @@ class LogWriter:
         self._unsynced -= size
         self._last_sync = self._clock.monotonic()
         self.on_sync(self._last_sync - self._sync_started)
+        self._save_index()
         self.on_persisted(seq)
         if not self._closed:
             self._flush()
@@ -424,12 +427,9 @@ class LogWriter:
             self._pause_or_fail(error)
             return False
         self._next_segment, self._wants_roll, self._file_bytes = None, False, 0
-        if not discards and not any(queued.control for queued in self._queue):
-            # Otherwise the in-memory index already lacks entries that the segment still holds.
-            self._save_index()
-        else:
-            # An empty index file only records that the segment has a successor.
-            index_file.seal(self._disk, self._directory, appender.sequence)
+        # With a discard, the in-memory index already lacks entries that the segment still holds.
+        is_indexed = not discards and not any(queued.control for queued in self._queue)
+        self._unsaved_index = (appender.sequence, self._encode_index() if is_indexed else b"")
         self._voided = TailDiscard()
         appender.begin(file, sequence=prepared.sequence, segment_bytes=prepared.segment_bytes)
         self._segment_began = self._clock.monotonic()
@@ -438,14 +438,14 @@ class LogWriter:
         self._files.current(appender)
         return True
 
-    def _save_index(self) -> None:
-        """Write the finished segment's index file, so that recovery need not scan it."""
+    def _encode_index(self) -> bytes:
+        """The finished segment's index, so that recovery need not scan it; empty if it can have none."""
         appender, contents = self._appender, self._contents
         if 0 in contents.entries.run_of(appender.sequence).lengths:
-            # Recovery finds holes by scanning the segment; an index file would hide them.
-            index_file.seal(self._disk, self._directory, appender.sequence)
-            return
-        data = index_file.encode(
+            return (
+                b""  # Recovery finds holes by scanning the segment; an index file would hide them.
+            )
+        return index_file.encode(
             sequence=appender.sequence,
             incarnation=appender.incarnation,
             last_header=appender.last_header,
@@ -453,7 +453,20 @@ class LogWriter:
             entries=contents.entries,
             batches=contents.batches,
         )
-        index_file.save(self._disk, self._directory, appender.sequence, data)
+
+    def _save_index(self) -> None:
+        """Write the previous segment's index file, once the newest segment has been synced.
+
+        Even an empty one tells recovery that a later segment had data. If it came earlier, a power loss
+        during the roll could look like the loss of that segment, and the replica would never vote again.
+        """
+        if self._unsaved_index is not None:
+            sequence, data = self._unsaved_index
+            self._unsaved_index = None
+            if data:
+                index_file.save(self._disk, self._directory, sequence, data)
+            else:
+                index_file.seal(self._disk, self._directory, sequence)
 
     def _prepare_spare(self) -> None:
         wanted = min(2 * self._appender.segment_bytes, self._sizes.segment_bytes_max)

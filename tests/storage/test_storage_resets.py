@@ -432,3 +432,19 @@ def test_a_snapshot_during_the_packing_of_a_reset_leaves_neither_reset(peer):
     list(world.log.scrub())
     assert not world.log.damage
     check_offsets(world, 0, 120)
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_power_loss_in_a_roll_that_skips_a_sequence_loses_no_state(seed):
+    world = World(seed, sizes=SMALL)
+    world.create()
+    append(world, 3)  # The spare is now larger than the segment that an early roll begins.
+    assert any("spare-" in path for path in world.disk.paths())
+    sequence, _ = world.log.tail
+    world.log.roll_soon()
+    world.write()
+    while world.log.tail[0] == sequence:
+        world.time.run_one()
+    assert world.log.tail[0] == sequence + 2
+    restart(world)
+    assert not world.log.is_amnesiac
