@@ -270,6 +270,7 @@ def test_an_error_just_after_a_repair_of_the_last_entry_passes(monkeypatch):
         world.until(lambda: disk.unreadable)
         world.run(1)
         assert not world.failures
+        assert group.log.patches.repaired_entries < 5 * last
         disk.unreadable.clear()
         wait_until_healthy(world)
         assert group.raft.log.last_log_time >= log_time

@@ -14,7 +14,9 @@ Rules:
 """
 
 from collections.abc import Callable
+from typing import Final
 
+from raftq.backoff import Backoff
 from raftq.env import Environment
 from raftq.host.catch_up import CatchUpBudget, CatchUpShare
 from raftq.host.proposals.acks import Propose
@@ -25,10 +27,14 @@ from raftq.host.repair.scrubber import Scrubber
 from raftq.host.repair.serve import RepairServer
 from raftq.host.view import ReplicaView
 from raftq.ids import GroupId, Index, Micros
+from raftq.limits import SECOND, UNREADABLE_EXIT_MICROS
 from raftq.raft import Message, Role
 from raftq.raft.messages import Append
 from raftq.storage.snapshots import SnapshotWriter
 from raftq.wire.repair_messages import BatchesResponse, RepairMessage, RepairRequest
+
+_REFETCH_BACKOFF_MICROS: Final = Backoff(first=SECOND // 4, limit=2 * UNREADABLE_EXIT_MICROS)
+"""A disk that reads nothing back loses each repair again. These pauses end that cycle, and at last the node."""
 
 
 class RepairCoordinator:
@@ -68,6 +74,8 @@ class RepairCoordinator:
         self._rereader = Rereader(group, group.log.fail)
         self._group = group
         self._core_is_stale = False
+        self._refetches = 0
+        """How many new cores in a row have met read errors in the repaired log."""
         self._is_unrestored = group.log.needs_snapshot
         """Whether the state machine could not be restored at the start, because its snapshot is lost."""
         group.log.listen_to_damage(group.wake_for_maintenance)
@@ -123,7 +131,7 @@ class RepairCoordinator:
         self.allowance.wake(now)
         is_log_damaged = self.fetcher.tick(now)
         if self._core_is_stale and not self.needs_snapshot:
-            self._renew_core()
+            self._renew_core(now)
         core = self._group.raft
         log = self._group.log
         self._kept_fetcher.tick(now)
@@ -186,7 +194,7 @@ class RepairCoordinator:
         if any(hole.last > log.compaction.bound for hole in applied_holes):
             self._snapshot_soon()
 
-    def _renew_core(self) -> None:
+    def _renew_core(self, now: Micros) -> None:
         group = self._group
         old = group.raft
         # The new core gets the stored log and the old core's commit index. With writes outstanding,
@@ -201,6 +209,12 @@ class RepairCoordinator:
             # A second snapshot lets the log compact everything before the first, including holes.
             self._snapshot_soon()
         self._replace_core()
+        if group.log.unreadable.count:
+            self.fetcher.begins_at = Micros(now + _REFETCH_BACKOFF_MICROS.pause(self._refetches))
+            self._refetches += 1
+        else:
+            self.fetcher.begins_at = now
+            self._refetches = 0
 
     @property
     def health(self) -> str:

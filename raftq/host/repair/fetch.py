@@ -108,6 +108,8 @@ class RepairFetcher:
         self._send = send
         self._draw = draw
         self.deadline: Micros = NEVER
+        self.begins_at = Micros(0)
+        """The next repair sends no request before this time."""
         self.rejected = 0
         """The number of responses whose entries did not join the log."""
         self.renews_core = False
@@ -159,7 +161,7 @@ class RepairFetcher:
     def _advance_if_due(self, now: Micros) -> None:
         if not self._has_begun:
             self._has_begun = True
-            self.deadline = now
+            self.deadline = max(now, self.begins_at)
             self._is_damaged = not self._lacks_only_history
             self._report_start()
         # `damage` describes what was found corrupt.
