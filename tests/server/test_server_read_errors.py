@@ -230,6 +230,31 @@ def test_unreadable_kept_files_lose_no_settled_message(names):
         assert all(find(disk, b"settled long ago") for disk in disks(world))
 
 
+def test_a_single_server_outlives_a_bad_sector_that_has_only_settled_messages(monkeypatch):
+    monkeypatch.setattr("raftq.host.repair.kept._SOLE_REREAD_MICROS", 3_000_000)
+    real = SimFile.read
+
+    def read(file, position, length):
+        if file._inode is inode and position <= at < position + length:
+            raise OSError(errno.EIO, "Input/output error")
+        return real(file, position, length)
+
+    with World("n1", groups=1, tuning=TUNING) as world:
+        world.carry_out(settle_and_age)
+        world.run(5)
+        [disk], [log] = disks(world), logs(world)
+        path, at = find(disk, b"settled long ago")
+        inode = disk._inode(path)
+        monkeypatch.setattr(SimFile, "read", read)
+        scrub(world)
+        world.run(2)
+        assert not log.kept.is_complete
+        world.run(15)
+        assert not world.failures
+        assert path not in disk.paths()
+        world.carry_out(check_all_is_there)
+
+
 def test_unreadable_entries_are_not_compacted_away_on_all_nodes():
     with World(groups=1, tuning=TUNING) as world:
         world.leader(1)

@@ -19,6 +19,7 @@ Rules:
    that its peers still have. The wait is free, since a replica that reaches no voter wins no election.
 5. Batches that cannot be read are given up only once a voter has sent all that it has. Otherwise
    a passing read error would delete the only copy of settled messages that audits still want.
+   A group's only replica gives settled ones up after a minute, because they are not worth stopping its node.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -30,7 +31,7 @@ from raftq.host.history import AuditHistory
 from raftq.host.repair.fetch import may_be_in_flight
 from raftq.host.view import ReplicaView
 from raftq.ids import NEVER, Micros, Offset, ReplicaId
-from raftq.limits import REPAIR_PAUSE_MICROS_MIN, SECOND
+from raftq.limits import REPAIR_PAUSE_MICROS_MIN, SECOND, UNREADABLE_EXIT_MICROS
 from raftq.machine import Retaining
 from raftq.observability.logs import logger
 from raftq.storage.kept.format import PlacementKey
@@ -45,6 +46,8 @@ _BACKOFF_MICROS: Final = Backoff(first=REPAIR_PAUSE_MICROS_MIN, limit=5 * SECOND
 """The pauses between passes."""
 _MIRROR_WAIT_MICROS: Final = 30 * SECOND
 """The timeout of rule 3, counted from the start of the repair."""
+_SOLE_REREAD_MICROS: Final = 2 * UNREADABLE_EXIT_MICROS // 3
+"""The timeout of rule 5."""
 _STEP_MICROS: Final = 1_000
 _POLL_MICROS: Final = 50_000
 _STEP_PARTITIONS: Final = 100
@@ -185,7 +188,12 @@ class KeptFetcher:
         own_node = group.nodes.get(group.replica)
         other_voters = {voter for voter in voters if group.nodes[voter] != own_node}
         awaited = self._may_have_more & other_voters
-        if awaited == other_voters and group.log.below.lacks_unreadable_batches():
+        may_still_read = bool(other_voters) or self._now - began_at < _SOLE_REREAD_MICROS
+        if (
+            awaited == other_voters
+            and may_still_read
+            and group.log.below.lacks_unreadable_batches()
+        ):
             self.lacks = group.log.kept.files.read_error
             return True
         if held_for_mirror and awaited:

@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 from raftq import levels
 from raftq.errors import Busy, RaftqError, StorageFull
-from raftq.ids import METADATA_GROUP
+from raftq.ids import METADATA_GROUP, NodeIncarnation
 from raftq.limits import MIB
 from raftq.metadata.commands import CreateSystemQueue, CreateUser
 from raftq.observability.logs import logger
@@ -81,7 +81,7 @@ class SecuritySetup:
         Raises: Busy unless the cluster is secured, or all its nodes are up and upgraded.
         """
         prepared = []
-        given_up: list[int] = []
+        given_up: list[NodeIncarnation] = []
         if not self._policy.is_secured:
             machine, own = self._router.metadata(), self._context.config.name
             peers = [node.name for node in machine.nodes() if node.is_member and node.name != own]

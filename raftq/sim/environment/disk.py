@@ -388,8 +388,8 @@ class SimDisk:
         copy = SimDisk(_ignore, SimEntropy(0))
         for path in filter(is_wanted, files | self._names):
             with_unsynced = keeps_unsynced(path)
-            if inode := (self._names if with_unsynced else files).get(path):
-                copy._names[path] = inode.copy(with_unsynced=with_unsynced)
+            if original := (self._names if with_unsynced else files).get(path):
+                copy._names[path] = original.copy(with_unsynced=with_unsynced)
         copy._durable_names = dict(copy._names)
         copy._directories = set(self._directories)
         return copy
