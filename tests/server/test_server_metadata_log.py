@@ -25,6 +25,7 @@ from raftq.storage import old_snapshots
 from raftq.storage.group_log import Condition
 from raftq.wire import cbor
 from raftq.wire.frames import FrameKind
+from raftq.wire.repair_messages import EntriesRequest
 
 TINY = replace(SMALL, snapshot_entries=20)
 
@@ -186,6 +187,20 @@ def test_a_follower_far_behind_catches_up_and_its_files_keep_their_names(world, 
     world.churn(30)
     leader = world.metadata_files(world.leader(0))
     assert len(world.metadata_files(away)) <= len(leader) + 2
+
+
+def test_an_idle_leader_survives_a_request_for_truncated_entries(world):
+    world.churn(30)
+    name = world.leader(0)
+    leader = world.group(name, 0)
+    assert leader.log.first_index > 2
+    world.until(lambda: leader.raft.log_time() - leader.raft.log.last_log_time > SECOND, 30)
+    peer = next(replica for replica in leader.nodes if replica != leader.replica)
+    request = EntriesRequest(sender=peer, to=leader.replica, number=1, first=1, last=1)
+    world.machines[name].process.call(leader.maintenance.repair.step, request)
+    world.run(1)
+    assert leader.quarantined is None
+    assert leader.leading
 
 
 def test_a_snapshot_without_entries_after_it_reaches_the_routing_tables(world):

@@ -23,6 +23,7 @@ from raftq.host.proposals.acks import Propose
 from raftq.host.view import ReplicaView
 from raftq.ids import Index, Micros, ReplicaId
 from raftq.limits import REPAIR_RESPONSE_BYTES, SECOND, SNAPSHOT_CHUNK_BYTES
+from raftq.machine import Retaining
 from raftq.raft.entry import Entry
 from raftq.raft.membership import encode
 from raftq.storage.group_log import StoredBatch, suffix
@@ -111,9 +112,11 @@ class RepairServer:
 
         That peer gets past them by taking a snapshot, which it does at its next applied entry.
         In an idle group none would come, and it would stay damaged.
+
+        The metadata group has no tick. Its replicas truncate at the same points (`snapshots/self_contained.py`).
         """
         group = self._group
-        if not group.leading:
+        if not group.leading or not isinstance(group.machine, Retaining):
             return
         idle_micros = group.raft.log_time() - group.raft.log.last_log_time
         if idle_micros >= SECOND:
