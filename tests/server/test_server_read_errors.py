@@ -277,6 +277,26 @@ def test_unreadable_entries_are_not_compacted_away_on_all_nodes():
         world.carry_out(check_all_is_there)
 
 
+def test_a_follower_keeps_unreadable_entries_that_its_peers_have_truncated():
+    with World(groups=1, tuning=TUNING) as world:
+        name = next(name for name in NAMES if name != world.leader(1))
+        group, disk = world.group(name, 1), world.machines[name].disk
+        keeper = group.maintenance.retention._keeper
+        keeper._next_step = 1 << 60
+        world.carry_out(age)
+        world.run(3)
+        path = locate(disk, EVENTS[0])[1]
+        disk.unreadable.add(path)
+        keeper._next_step = 0
+        world.run(7)
+        assert group.log.holes
+        assert path in disk.paths()
+        disk.unreadable.clear()
+        wait_until_healthy(world)
+        world.run(3)
+        assert find(disk, EVENTS[0])
+
+
 def test_an_error_just_after_a_repair_of_the_last_entry_passes(monkeypatch):
     with with_orders() as world:
         group, disk = world.group("n1", 1), world.machines["n1"].disk

@@ -24,7 +24,7 @@ from raftq.host.history import AuditHistory, complement
 from raftq.host.snapshots.truncation import truncation_point
 from raftq.host.view import ReplicaView
 from raftq.ids import NEVER, NOBODY, Index, Micros, Offset, Partition, QueueId
-from raftq.limits import SECOND
+from raftq.limits import SECOND, UNREADABLE_EXIT_MICROS
 from raftq.machine import Retaining
 from raftq.observability.logs import logger
 from raftq.storage.kept import erasing, merging, sparse
@@ -41,6 +41,8 @@ _REST_MICROS: Final = SECOND // 10
 """A group pauses this long after a job. Waiting groups try the lock twice as often, so one gets it."""
 _RETRY_MICROS: Final = 2 * SECOND
 _REPAIR_WAIT_MICROS: Final = 2 * SECOND
+_REREAD_WAIT_MICROS: Final = 2 * UNREADABLE_EXIT_MICROS // 3
+"""A read error that lasts this long counts as damage. The job then goes on, before the node would exit."""
 _PLAN_SHARE: Final = 20
 """After a search for dead batches, the next waits this many times as long as that one took."""
 _PLAN_PAUSE_MICROS_MAX: Final = 60 * SECOND
@@ -314,8 +316,8 @@ class KeptFileMaintainer:
         would destroy the last trace of them. So does one whose unconfirmed entries repair can still reach
         (`storage/resets.py`): the leader may have counted on this copy when it truncated them.
 
-        Entries that cannot be read are passed only while another replica leads, and therefore has them.
-        The same read error on all nodes must not make each delete its copy.
+        Entries that cannot be read get much longer, because they may be the second copy of a message. They are
+        passed only while another replica leads, so that the same error on all nodes does not delete every copy.
         """
         log = self._group.log
         if log.unconfirmed.await_repair(through, truncation_point(self._machine)):
@@ -331,7 +333,8 @@ class KeptFileMaintainer:
         may_be_intact = bool(log.unreadable.count or log.opening_error)
         if may_be_intact and self._group.raft.leader in {NOBODY, self._group.replica}:
             self._awaits_repair_since = self._now
-        return has_no_peers or self._now - self._awaits_repair_since < _REPAIR_WAIT_MICROS
+        wait_micros = _REREAD_WAIT_MICROS if may_be_intact else _REPAIR_WAIT_MICROS
+        return has_no_peers or self._now - self._awaits_repair_since < wait_micros
 
     def _next_base(self) -> _NewBase | None:
         """Return the end of the log's oldest file, or the target if that comes first.
