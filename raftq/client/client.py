@@ -133,7 +133,8 @@ class BaseClient(
         # Lets concurrent `read_key` calls share requests.
         self._key_pages = KeyPages(self._outside.clock)
         self._manage(ClientResources(self._router, self._sessions))
-        self._producers = self._resources.shared_producers
+        self._producers: dict[str, Producer] = {}
+        """By queue, for `send` and `send_many`."""
         self._router.on_new_queue = CacheSweeper(self._drop_if_gone, self._router.in_background).add
 
     async def _drop_if_gone(self, key: tuple[str, QueueId]) -> bool:
@@ -382,14 +383,18 @@ class BaseClient(
             seconds=self.timeout,
         )
         producer.keep_open = self._finalizer
-        self._resources.add_producer(producer)
+        producer.open_producers = self._resources.producers
         return producer
 
     async def _producer(self, queue: str) -> Producer:
         """Open the producer that all sends to a queue share."""
-        producer = await Producer(self._router, self._times, queue, seconds=self.timeout).open()
-        # A concurrent send may have opened one meanwhile.
-        return self._producers.setdefault(queue, producer)
+        info = await self._router.queue(queue, self.timeout, refresh=True)
+        if queue not in self._producers:  # Of concurrent first sends, only one builds it.
+            producer = Producer(self._router, self._times, queue, seconds=self.timeout)
+            producer.open_producers = self._resources.producers
+            producer.start(info)
+            self._producers[queue] = producer
+        return self._producers[queue]
 
     def _lend_producer(self, queue: str) -> DirectProducer | None:
         """Let the blocking client's calling thread borrow the shared producer and its connection, if it is safe.
@@ -523,10 +528,11 @@ class BaseClient(
                 receiver.expected_filter = ExpectedFilter(encode_filter(wanted), ask)
             return receiver, info
 
-        consumer = Consumer(
+        return Consumer(
             self._outside,
             self._settling,
             open_receiver,
+            open_consumers=self._resources.consumers,
             queue=queue,
             prefetch=prefetch,
             prefetch_bytes=prefetch_bytes,
@@ -536,8 +542,6 @@ class BaseClient(
             reconnect=reconnect,
             seconds=self.timeout,
         )
-        self._resources.add_consumer(consumer)
-        return consumer
 
     def reader(
         self,

@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Final, Protocol, Self
 
 from raftq.client.consuming.settle import is_failure
-from raftq.client.producing.producer import Producer
+from raftq.client.open_objects import OpenObjects
 from raftq.client.transport.misuse import ended_loop_error, forked_error
 from raftq.client.transport.routing import Router
 from raftq.client.transport.session import Sessions
@@ -31,18 +31,13 @@ LAST_FLUSH_SECONDS: Final = 10.0
 
 
 class _FlushableProducer(Protocol):
-    queue: str
-
-    @property
-    def is_done(self) -> bool: ...
-    async def flush(self) -> None: ...
+    async def drain(self) -> None: ...
+    def log_failures(self) -> None: ...
     def stop(self, error: RaftqError) -> None: ...
     def ended(self, error: RaftqError) -> None: ...
 
 
 class _ClosableConsumer(Protocol):
-    @property
-    def is_open(self) -> bool: ...
     async def flush(self) -> None: ...
     async def close(self) -> None: ...
 
@@ -57,10 +52,8 @@ class ClientResources:
     def __init__(self, router: Router, sessions: Sessions) -> None:
         self.router = router
         self._sessions = sessions
-        self.shared_producers: dict[str, Producer] = {}
-        """By queue, for `send` and `send_many`."""
-        self._producers: list[_FlushableProducer] = []
-        self.consumers: list[_ClosableConsumer] = []
+        self.producers = OpenObjects[_FlushableProducer]()
+        self.consumers = OpenObjects[_ClosableConsumer]()
         self.members: _MemberClusters | None = None
         """A federated client's connections to its member clusters."""
         self.timeout = LAST_FLUSH_SECONDS
@@ -68,33 +61,34 @@ class ClientResources:
         self._has_given_up = False
         """Several exit handlers may flush, and only the first waits for a cluster that is down."""
 
-    def add_producer(self, producer: _FlushableProducer) -> None:
-        self._producers = [*(each for each in self._producers if not each.is_done), producer]
-
-    def add_consumer(self, consumer: _ClosableConsumer) -> None:
-        self.consumers = [*(each for each in self.consumers if each.is_open), consumer]
-
-    def _all_producers(self) -> list[_FlushableProducer]:
-        return [*self.shared_producers.values(), *self._producers]
-
     async def close(self, *, flush: bool, goodbye: bool) -> None:
         """See `ManagedClient.close`."""
         if self.router.is_closed:
             return
         self.router.check_loop()
+        self._refuse_more()
         # Each takes up to the client's timeout if the cluster is down.
         closes = [consumer.close() for consumer in self.consumers]
-        await _finish_all([*closes, self._flush_producers()] if flush else closes)
+        try:
+            await _finish_all([*closes, self._flush_producers()] if flush else closes)
+        finally:
+            self._stop_producers()  # Even a cancelled close says what it has not stored.
         await self._disconnect(flush=flush, goodbye=goodbye)
 
     async def flush_unclosed(self) -> None:
         """Send buffered messages and acks. Failures are logged, since no caller is left."""
+        if not self._has_given_up:
+            await self._flush_briefly()
+            for producer in self.producers:
+                producer.log_failures()
+
+    async def _flush_briefly(self) -> None:
         if self._has_given_up:
             return
         seconds = min(self.timeout + 1, LAST_FLUSH_SECONDS)
         try:
             async with asyncio.timeout(seconds):
-                flushes = [consumer.flush() for consumer in self.consumers if consumer.is_open]
+                flushes = [consumer.flush() for consumer in self.consumers]
                 await _finish_all([self._flush_producers(), *flushes])
         except (TimeoutError, RaftqError, ExceptionGroup) as error:
             self._has_given_up = isinstance(error, TimeoutError | ConnectionFailed | NoQuorum)
@@ -107,36 +101,39 @@ class ClientResources:
         """Flush and disconnect. The program may have crashed, so unsettled messages count as failed."""
         if not self.router.is_closed:
             try:
-                await self.flush_unclosed()
+                await self._flush_briefly()
             finally:
                 self.router.closed_error = ended_loop_error
+                self._refuse_more()
+                self._stop_producers()
                 await self._disconnect(flush=False, goodbye=False)
 
     def drop_after_fork(self) -> None:
         """In a forked child: leave the connections and the buffered messages to the parent."""
         self.router.drop_after_fork()
-        for producer in self._all_producers():
+        for producer in self.producers:
             producer.ended(forked_error())
 
     async def _flush_producers(self) -> None:
-        await _finish_all(list(map(_flush, self._all_producers())))
+        await _finish_all([producer.drain() for producer in self.producers])
+
+    def _refuse_more(self) -> None:
+        """Refuse what comes after the last flush has begun. It would be accepted, and then dropped."""
+        self.producers.is_closing = True
+        self.consumers.is_closing = True
+        for producer in self.producers:
+            producer.ended(self.router.closed_error())
+
+    def _stop_producers(self) -> None:
+        for producer in self.producers:
+            producer.stop(ConnectionFailed("the client was closed"))
+            producer.log_failures()
 
     async def _disconnect(self, *, flush: bool, goodbye: bool) -> None:
-        for producer in self._all_producers():
-            producer.stop(ConnectionFailed("the client was closed"))
-            producer.ended(self.router.closed_error())
         if self.members is not None:
             await self.members.close(flush=flush, goodbye=goodbye)
         await self._sessions.close()
         await self.router.close(goodbye=goodbye)
-
-
-async def _flush(producer: _FlushableProducer) -> None:
-    try:
-        await producer.flush()
-    except ExceptionGroup as failures:
-        reason = printable(failures.exceptions[0])
-        _log.warning("messages submitted to %r failed: %s", producer.queue, reason)
 
 
 async def _finish_all(works: Sequence[Awaitable[None]]) -> None:
@@ -198,6 +195,8 @@ class ManagedClient(ABC):
 
     async def close(self, *, flush: bool = True, goodbye: bool = True) -> None:
         """Flush pending sends, requeue unacknowledged messages and disconnect.
+
+        A warning of the logger `raftq.client` says how many submitted messages could not be stored.
 
         Args:
             flush: False does not wait for pending sends, which may then be lost.

@@ -274,6 +274,8 @@ def read_queue_options(options: Mapping[str, object]) -> dict[str, object]:
             value = parse_size(value, name)
         elif kind == "choice" and isinstance(value, str):
             value = normalize_choice(value)
+        elif isinstance(value, Mapping):
+            value = dict(value)
         if isinstance(value, float) and not isfinite(value):
             raise InvalidArgument(f"{name} must be {bounds}, not {value!r}")
         config[name] = value

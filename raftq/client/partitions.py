@@ -270,21 +270,24 @@ class PartitionClient(AsyncClient):
         return Stretch(spanned, absent.present_batches(batches), removed, reply.end_offset)
 
     async def writer(
-        self, queue: QueueInfo, partition: int, name: str | None, *, min_sequence: int = 0
+        self,
+        queue: QueueInfo,
+        partition: int,
+        name: str | None,
+        *,
+        min_sequence: int = 0,
+        first: "PartitionWriter | None" = None,
     ) -> "PartitionWriter":
         """Open a producer on one partition.
 
         A `name` fences earlier writers of that name and continues their sequence numbers, or
-        skips ahead to `min_sequence`.
+        skips ahead to `min_sequence`. With `first`, the writer of partition 0, it raises ProducerFenced instead of
+        fencing a writer that has taken the name from that one.
         """
         # The producer's id, epoch and next sequence number.
         identity = ProducerIdentity(self._router, queue, Partition(partition), name, min_sequence)
         if name is not None:
-            await self._router.with_retries(
-                lambda deadline: identity.take_over(deadline.left()),
-                self.timeout,
-                group=queue.groups[partition],
-            )
+            await identity.take_over(self.timeout, first.identity if first else None)
         return PartitionWriter(self._router, identity, queue, Partition(partition), self.timeout)
 
 
@@ -338,7 +341,7 @@ class PartitionWriter:
         self.previous_offset = identity.last_offset
         """The offset of the last message that an earlier writer of this name stored, or -1."""
         self._router = router
-        self._identity = identity
+        self.identity = identity
         self._queue, self._partition = queue, partition
         self._clock = router.outside.clock
         self._timeout_us = int(seconds * SECOND_US)
@@ -407,11 +410,11 @@ class PartitionWriter:
         # The skip would fence the batches in flight, and the next writer would take them for stored.
         await self.flush()
         await self._router.with_retries(
-            lambda deadline: self._identity.skip_to(sequence, deadline.left()),
+            lambda deadline: self.identity.skip_to(sequence, deadline.left()),
             self._timeout_us / SECOND_US,
-            group=self._identity.group,
+            group=self.identity.group,
         )
-        self._sequence = self._identity.next_sequence
+        self._sequence = self.identity.next_sequence
         return self._sequence
 
     async def _drain(self, allowed: int) -> None:

@@ -146,9 +146,7 @@ class BaseFederatedClient(
                 "not span clusters; use dedup_id, or connect a client to one member"
             )
         seconds = check_batching(linger, window)
-        producer = FederatedProducer(self._registry, self._sender, queue, seconds, window)
-        self._resources.add_producer(producer)
-        return producer
+        return FederatedProducer(self._registry, self._sender, queue, seconds, window)
 
     def consumer(
         self,
@@ -177,9 +175,7 @@ class BaseFederatedClient(
             "auto_ack": auto_ack,
             "reconnect": reconnect,
         }
-        consumer = FederatedConsumer[AnyFederated](self._registry, queue, options)
-        self._resources.add_consumer(consumer)
-        return consumer
+        return FederatedConsumer[AnyFederated](self._registry, queue, options)
 
     async def receive(
         self,

@@ -75,6 +75,7 @@ class FederatedConsumer(Generic[AnyFederated]):
     async def open(self) -> Self:
         """Start fetching; entering the block does this. Raises: QueueNotFound."""
         await self._registry.lookup(self._queue)
+        self._registry.resources.consumers.add(self)
         self._following = asyncio.create_task(self._follow())
         return self
 
@@ -99,6 +100,7 @@ class FederatedConsumer(Generic[AnyFederated]):
         self._parts.clear()
         self._notify()
         await asyncio.gather(*(self._close_part(each, error) for each in list(self._former)))
+        self._registry.resources.consumers.discard(self)
         self._notify()
 
     async def close(self) -> None:

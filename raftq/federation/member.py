@@ -285,11 +285,13 @@ class MemberClient(ClusterClient):
             producer = PartProducer(
                 self._router, self._times, queue, locate, window=key.window, seconds=self.timeout
             )
+            producer.open_producers = self._resources.producers
             await self.run(producer.open())
             if producer.queue_id != key.queue_id:
+                producer.discard()
                 raise QueueNotFound(f"queue {queue!r} was replaced on cluster {self.name!r}")
-            if self._part_producers.setdefault(key, producer) is producer:
-                self._resources.add_producer(producer)
+            if self._part_producers.setdefault(key, producer) is not producer:
+                producer.discard()
         return self._part_producers[key]
 
     async def _free_deleted(self, name: str, queue: QueueId) -> bool:
@@ -407,7 +409,8 @@ class MemberClient(ClusterClient):
                 with suppress(RaftqError):
                     await self.run(self.close(flush=flush, goodbye=goodbye))
             await cancel_all([self._probing])
-        self._resources.consumers = []
+        for consumer in self._resources.consumers:
+            self._resources.consumers.discard(consumer)
         await self._settling.close()
         await self.close(flush=False, goodbye=False)
 

@@ -136,6 +136,4 @@ class WorkerClient(BaseFederatedClient[Any]):
         return list(map(self._registry.member, sorted(layout.parts)))
 
     def polled_consumer(self, queue: str, **options: Any) -> PolledParts:
-        consumer = PolledParts(self._registry, queue, options)
-        self._resources.add_consumer(consumer)
-        return consumer
+        return PolledParts(self._registry, queue, options)

@@ -16,8 +16,9 @@ from typing import Any, Final, NamedTuple, Self, Unpack
 from raftq.batch import Headers
 from raftq.client import tracing
 from raftq.client.options import ManyOptions, MessageOptions, read_options
+from raftq.client.producing.failures import SubmitFailures
 from raftq.client.producing.many import as_bytes, check_extras
-from raftq.client.producing.producer import BUFFER_BYTES, FAILURES_MAX, too_large_error
+from raftq.client.producing.producer import BUFFER_BYTES, too_large_error
 from raftq.client.transport.retry import final_error
 from raftq.env.process import thread_id
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
@@ -25,7 +26,6 @@ from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 from raftq.federation.receiving import race
 from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender, SendCall
-from raftq.text.plurals import counted
 
 _MESSAGE_OVERHEAD: Final = 512
 _LIMIT_SECONDS: Final = 1.0
@@ -78,7 +78,7 @@ class FederatedProducer:
         """Sends the first messages of the buffer. It outlives a cancelled task, to avoid duplicates."""
         self._is_due = asyncio.Event()
         """Ends the linger early."""
-        self._failures: list[RaftqError] = []
+        self._failures = SubmitFailures(queue)
         self._task: asyncio.Task[None] | None = None
         self._thread = 0
         self._is_closed = False
@@ -130,11 +130,6 @@ class FederatedProducer:
         if kind is None:
             await self.flush()
 
-    @property
-    def is_done(self) -> bool:
-        """Internal: whether it is closed and has nothing in flight."""
-        return self._is_closed and not self._buffer
-
     async def send(
         self,
         body: bytes,
@@ -179,7 +174,7 @@ class FederatedProducer:
     ) -> FederatedReceipts:
         self._check_open()
         until = self._registry.now() + self._registry.timeout
-        await self._drain()
+        await self.drain()
         call = self._sender.prepare(self.queue, bodies, keys, headers, options, self._window)
         return await self._finish(call, until)
 
@@ -213,12 +208,13 @@ class FederatedProducer:
         if options:
             read_options(options, self._registry.home.wall_us())
         if self._bytes >= BUFFER_BYTES:
-            await self._drain()
+            await self.drain()
         body = as_bytes(body)
         if self._max_bytes is not None and len(body) > self._max_bytes:
             await self._check_size(len(body))
         until = self._registry.now() + self._registry.timeout
         message = _SubmittedMessage(body, key, headers, {**options}, asyncio.Future(), until)
+        self._registry.resources.producers.add(self)
         self._buffer.append(message)
         self._bytes += len(body) + _MESSAGE_OVERHEAD
         if self._task is None or self._task.done():
@@ -230,12 +226,14 @@ class FederatedProducer:
     async def flush(self) -> None:
         """Wait for all submitted messages. Raises: ExceptionGroup of the failures."""
         self._registry.resources.router.check_loop()
-        await self._drain()
-        failures, self._failures = self._failures, []
-        if failures:
-            raise ExceptionGroup(
-                f"{counted(len(failures), 'batch', 'batches')} for {self.queue!r} failed", failures
-            )
+        await self.drain()
+        if not self._buffer:
+            self._registry.resources.producers.discard(self)
+        self._failures.raise_all()
+
+    def log_failures(self) -> None:
+        """Internal: warn of the submitted messages that are not known to be stored."""
+        self._failures.log(_count_submitted(self._buffer))
 
     def stop(self, error: RaftqError) -> None:
         """Internal: fail all pending sends with `error`."""
@@ -243,8 +241,9 @@ class FederatedProducer:
         if self._task is not None:
             self._task.cancel()
         if self._buffer:
-            self._failures.append(type(error)(str(error), outcome="unknown"))
-            _fail(self._buffer, self._failures[-1])
+            unknown = type(error)(str(error), outcome="unknown")
+            self._failures.add(unknown, _count_submitted(self._buffer))
+            _fail(self._buffer, unknown)
             self._buffer.clear()
 
     def ended(self, _error: RaftqError) -> None:
@@ -257,7 +256,8 @@ class FederatedProducer:
         self._task = asyncio.create_task(self._send_buffered())
         return self._task
 
-    async def _drain(self) -> None:
+    async def drain(self) -> None:
+        """Internal: as `flush`, but keep the failures."""
         while self._buffer:
             # `asyncio.run` cancels the task before an unclosed client is flushed.
             task = self._start() if self._task is None or self._task.done() else self._task
@@ -317,8 +317,8 @@ class FederatedProducer:
                     return self._split(messages, self._call, error)
             if 0 < len(error.failed) < len(messages):
                 error.outcome = "unknown"
-            if len(self._failures) < FAILURES_MAX and not all(are_awaited):
-                self._failures.append(error)
+            if not all(are_awaited):
+                self._failures.add(error, _count_submitted(messages))
             _fail(messages, error)
             return []
         for future, receipt in zip(futures, receipts, strict=True):
@@ -365,3 +365,7 @@ def _fail(messages: Sequence[_SubmittedMessage], error: RaftqError) -> None:
         if not message.receipt.done():
             message.receipt.set_exception(error)
             message.receipt.exception()  # Awaiting a receipt is optional.
+
+
+def _count_submitted(messages: Sequence[_SubmittedMessage]) -> int:
+    return sum(not message.is_awaited for message in messages)

@@ -41,6 +41,7 @@ INTERNAL = {
     *("batch_done", "other_send_queue", "ended", "is_done", "stop", "try_send_many", "is_open"),
     *("when_done", "review", "is_unsettled"),
     *("has_unsettled", "is_idle", "may_store_more", "discard", "lend"),
+    *("start", "drain", "log_failures", "send_encoded", "send_columns", "split", "place"),
 }
 """Calls between the parts of the library."""
 ASYNC_ONLY = {"open"}

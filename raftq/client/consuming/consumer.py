@@ -27,7 +27,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Final, Generic, Self, Unpack
+from typing import Any, Final, Generic, Self, Unpack
 
 from raftq.client import tracing
 from raftq.client.consuming.acks import AckBuffer
@@ -50,6 +50,7 @@ from raftq.client.consuming.settle import (
 from raftq.client.consuming.suspects import SuspectGate
 from raftq.client.consuming.thread_acks import ThreadAcks
 from raftq.client.message import AnyMessage, BaseMessage, NackOptions, Settler
+from raftq.client.open_objects import OpenObjects
 from raftq.client.options import duration_us, shown, visibility_us
 from raftq.client.ports import SECOND_US, Outside
 from raftq.client.transport.misuse import wrong_loop_error
@@ -98,6 +99,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         settling: Settling,
         open_receiver: Callable[[Settler], Awaitable[tuple[Receiver[AnyMessage], QueueInfo]]],
         *,
+        open_consumers: OpenObjects[Any],
         queue: str,
         prefetch: int | None,
         prefetch_bytes: Size,
@@ -110,6 +112,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._clock = outside.clock
         self._settling = settling  # Sends acks, nacks and extensions.
         self._open_receiver = open_receiver
+        self._open_consumers = open_consumers
         # Messages settle through it, and so do not keep a closed consumer alive.
         self._proxy = SettlerProxy(self)
         self._seconds = seconds
@@ -200,6 +203,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._reconnect.enabled = self._reconnects
         opening = partial(self._open_receiver, self._proxy)
         self._receiver, self.info = receiver, info = await self._reconnect.run(opening)
+        self._open_consumers.add(self)
         self._visibility_us = self._visibility_us or info.visibility_us
         if self.feed.is_worker:
             self._handling_us = 0
@@ -274,6 +278,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         except (RaftqError, TimeoutError):
             pass  # The visibility timeout requeues them.
         finally:
+            self._open_consumers.discard(self)
             self._unused = []
             self._proxy.settler = DirectSettler(self._settling)
             self._wake_reader.set()

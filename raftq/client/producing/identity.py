@@ -7,7 +7,11 @@ which needs no opening.
 After a sequence gap, either kind calls `renew`. That raises the epoch, so that no earlier batch can
 enter the log, and returns the last sequence that did. An unnamed producer sends its id as the
 request's `opener`, which allows the server to evict it when idle.
+
+A name belongs to the producer that holds it in partition 0; see `take_name`.
 """
+
+from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
@@ -16,7 +20,10 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import ProducerFenced, ProtocolError
 from raftq.ids import GroupId, Partition, ProducerId
+from raftq.task_groups import at_most
 from raftq.wire import operations as ops
+
+_OPENINGS_AT_ONCE: Final = 32
 
 
 class ProducerIdentity:
@@ -39,8 +46,10 @@ class ProducerIdentity:
         """The offset of the producer's last message, as of the last opening."""
         self.evicted_time = -1
         """As of the last opening: the partition may have forgotten storing batches with times up to this one."""
+        self.rival_epoch = 0
+        """The epoch of another holder of the name, as of the last `claim`; 0 if there was none."""
         self._router = router
-        self._info = info
+        self.queue = info
         self._partition = partition
         self._description = "this producer" if name is None else f"producer {name!r}"
         self._request: ops.OfProducer = {
@@ -55,29 +64,49 @@ class ProducerIdentity:
     @property
     def group(self) -> GroupId:
         """The Raft group that hosts the partition, as far as the client knows; partitions can move."""
-        return self._router.latest(self._info).groups[self._partition]
+        return self._router.latest(self.queue).groups[self._partition]
 
     def stored_in(self, group: GroupId) -> None:
         """Note the group that took a batch. If it is another, look up where the partition is now."""
         if group != self.group:
-            self._router.suspect_move(self._info.name)
+            self._router.suspect_move(self.queue.name)
 
     def resume(self, producer: ProducerId, epoch: int, sequence: int) -> None:
         """Continue as an unnamed producer that began in another cluster."""
         self.producer, self.epoch, self.next_sequence = producer, epoch, sequence
         self._request["producer"] = self._request["opener"] = producer
 
-    async def take_over(self, seconds: float) -> None:
-        """Fence the previous holder of the name. Safe to retry after any outcome.
+    async def take_over(self, seconds: float, deciding: "ProducerIdentity | None" = None) -> None:
+        """Fence whoever holds the name in this partition, unless `deciding` has lost it; see `take_name`.
 
-        Raises: RaftqError, NotLeader, Moved.
+        Raises: ProducerFenced, other RaftqError.
         """
-        epoch = 0
-        while True:
-            reply = await self._open(epoch, seconds)
-            if reply["opened"]:
-                return
-            epoch = int(reply["epoch"])
+        await self.claim(seconds)
+        while self.rival_epoch:
+            if deciding is not None:
+                await deciding.confirm(seconds)
+            await self.claim(seconds)
+
+    async def confirm(self, seconds: float) -> None:
+        """Check that it still holds the name. Raises: ProducerFenced, other RaftqError."""
+        request = ops.OPEN_PRODUCER(**self._request, epoch=0)  # No holder has that epoch.
+        reply = await self._router.call(request, seconds, group=self.group)
+        if not reply["opened"]:
+            raise self._fenced_error()
+
+    async def claim(self, seconds: float) -> None:
+        """Take the name if it is free or still has `rival_epoch`, and update that. Raises: RaftqError."""
+        reply = await self._router.with_retries(
+            lambda deadline: self._open(self.rival_epoch, deadline.left()),
+            seconds,
+            group=self.group,
+        )
+        self.rival_epoch = 0 if reply["opened"] else int(reply["epoch"])
+
+    def _fenced_error(self) -> ProducerFenced:
+        return ProducerFenced(
+            f"{self._description} was fenced by a newer producer of that name; this one must stop"
+        )
 
     async def renew(self, seconds: float) -> None:
         """Start a new epoch, so that no earlier batch can enter the log. Safe to retry after any
@@ -87,9 +116,7 @@ class ProducerIdentity:
         """
         reply = await self._open(self.epoch, seconds)
         if not reply["opened"]:
-            raise ProducerFenced(
-                f"{self._description} was fenced by a newer producer of that name; this one must stop"
-            )
+            raise self._fenced_error()
 
     async def skip_to(self, sequence: int, seconds: float) -> None:
         """As `renew`, and the next sequence number is then at least `sequence`."""
@@ -111,3 +138,32 @@ class ProducerIdentity:
         except (KeyError, TypeError, ValueError) as error:
             raise ProtocolError(f"unexpected response to opening a producer: {reply!r}") from error
         return reply
+
+
+async def take_name(
+    router: Router, info: QueueInfo, name: str, seconds: float
+) -> list[ProducerIdentity]:
+    """Fence the name's holder in every partition, and return the new identity in each.
+
+    Partition 0 decides between concurrent openers, or each could win some partitions. In the others, an opener
+    fences only an epoch that it has read before it last confirmed partition 0. The winner's epochs begin after
+    the loser's last confirmation, so the loser never fences them.
+
+    Raises: ProducerFenced if a later opener has won, other RaftqError.
+    """
+    deciding = ProducerIdentity(router, info, Partition(0), name)
+    await deciding.take_over(seconds)
+    # The previous holder may have partitions that were added after the first lookup.
+    recent = await router.recent_queue(info.name, seconds)
+    if recent.id == info.id and len(recent.groups) > len(info.groups):
+        info = recent
+    others = [
+        ProducerIdentity(router, info, Partition(number), name)
+        for number in range(1, len(info.groups))
+    ]
+    unclaimed = others
+    while unclaimed:
+        await at_most(_OPENINGS_AT_ONCE, (identity.claim(seconds) for identity in unclaimed))
+        await deciding.confirm(seconds)
+        unclaimed = [identity for identity in unclaimed if identity.rival_epoch]
+    return [deciding, *others]

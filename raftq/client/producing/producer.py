@@ -21,12 +21,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Final, Self, Unpack, cast
+from typing import Any, Final, Self, Unpack, cast
 
 from raftq.batch import Headers
 from raftq.client import tracing
 from raftq.client.encryption import Seal
 from raftq.client.hybrid_clock import HybridClock
+from raftq.client.open_objects import OpenObjects
 from raftq.client.options import (
     NOTHING,
     PLAIN,
@@ -42,7 +43,8 @@ from raftq.client.options import (
 )
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.direct import DirectProducer
-from raftq.client.producing.identity import ProducerIdentity
+from raftq.client.producing.failures import SubmitFailures
+from raftq.client.producing.identity import ProducerIdentity, take_name
 from raftq.client.producing.lifetimes import warn_if_any_never_due, warn_if_never_due
 from raftq.client.producing.many import PartitionChoice, as_bytes, check_extras, collect, divide
 from raftq.client.producing.outgoing import (
@@ -57,12 +59,18 @@ from raftq.client.producing.send_queue import SendQueue
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.env.process import thread_id
-from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, QueueNotFound, RaftqError
+from raftq.errors import (
+    InvalidArgument,
+    MessageTooLarge,
+    ProducerFenced,
+    QueueFull,
+    QueueNotFound,
+    RaftqError,
+)
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import PRODUCER_WINDOW
 from raftq.placement.partitioner import partition_for
 from raftq.text.parsing import Duration, parse_duration
-from raftq.text.plurals import counted
 
 DEFAULT_WINDOW: Final = 16
 WINDOW_MAX: Final = PRODUCER_WINDOW // 2
@@ -77,9 +85,6 @@ BUFFER_BYTES: Final = 32 * 1024 * 1024
 
 REFRESH_US: Final = 2 * SECOND_US
 """How often a sending producer refreshes the open partitions: any queue may start to autoscale."""
-
-FAILURES_MAX: Final = 1_000
-"""The most errors kept for `flush`; later ones are dropped."""
 
 
 Results = list[tuple[Sequence[int], Receipts | RaftqError]]
@@ -146,9 +151,14 @@ class Producer:
         """Until then `_info` may be much older than `REFRESH_US`, while a refresh is under way."""
         self._buffered = 0
         self._space: list[asyncio.Future[None]] = []
-        self._failures: list[RaftqError] = []
+        self._failures = SubmitFailures(queue)
         self._has_unknown = False
         self._is_closed = True
+        self._is_left = False
+        """Whether the program has left its block, and so will not flush again."""
+        self._opening = asyncio.Lock()
+        self.open_producers = OpenObjects[Any]()
+        """Internal: where it registers, so that its client closes it."""
         self._ended: RaftqError | None = None
         self.keep_open: object = None
         """Keeps the client's connections open while the program holds only this producer."""
@@ -164,31 +174,43 @@ class Producer:
         Raises:
             QueueNotFound: The queue does not exist.
         """
+        is_concurrent = self._opening.locked()
+        async with self._opening:
+            if is_concurrent and not self._is_closed:
+                return self
+            info = await self._router.queue(self.queue, self._seconds, refresh=True)
+            if not self._is_closed and self.name is None and info.id == self.queue_id:
+                return self
+            self._is_closed = True
+            await self.drain()  # Nothing would wait for the batches of replaced send queues.
+            if self.name is None:
+                self.start(info)
+                return self
+            try:
+                identities = await take_name(self._router, info, self.name, self._seconds)
+            except ProducerFenced as error:
+                self.ended(error)  # As if it had opened just before the winner.
+            else:
+                self.start(identities[-1].queue, identities)
+            return self
+
+    def start(self, info: QueueInfo, named: Sequence[ProducerIdentity] = ()) -> None:
+        """Internal: open for a queue that was looked up. A named producer has an identity in each partition."""
         self._loop, self._thread = asyncio.get_running_loop(), thread_id()
-        info = await self._router.queue(self.queue, self._seconds, refresh=True)
+        self._seal_body = self._router.keyring.sealer(self.queue, is_encrypted=info.is_encrypted)
+        self.open_producers.add(self)
         self.queue_id = info.id
         self._max_message_bytes = info.max_message_bytes
-        self._seal_body = self._router.keyring.sealer(self.queue, is_encrypted=info.is_encrypted)
-        self._full = full_at(info.config, len(info.groups))
         self._sticky = self._router.outside.entropy.below(len(info.groups))
         self._info, self._dead = info, None
         self._refresh_at = self._clock.monotonic() + REFRESH_US
         self._send_queues = [
-            await self._open_send_queue(info, Partition(partition))
-            for partition in range(len(info.groups))
+            self._send_queue(info, Partition(number), identity)
+            for number, identity in enumerate(named)
         ]
         self._follow_metadata()
-        self._is_closed = False
-        return self
-
-    async def _open_send_queue(self, info: QueueInfo, partition: Partition) -> SendQueue:
-        group = info.groups[partition]
-        identity = ProducerIdentity(self._router, info, partition, self.name)
-        if self.name is not None:
-            await self._router.with_retries(
-                lambda deadline: identity.take_over(deadline.left()), self._seconds, group=group
-            )
-        return self._send_queue(info, partition, identity)
+        self._is_closed = self._is_left = False
+        self._ended = None
 
     def _send_queue(
         self, info: QueueInfo, partition: Partition, identity: ProducerIdentity
@@ -213,18 +235,30 @@ class Producer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        self._is_closed = True  # A message that came during the flush would not be waited for.
         try:
             if kind is None:
                 await self.flush()
             else:
                 self._seal_all()
         finally:
-            self._is_closed = True
+            self._is_left = True
+            self._unregister_if_done()
 
-    @property
-    def is_done(self) -> bool:
-        """Internal: whether it was opened, is closed, and has nothing in flight."""
-        return bool(self._thread) and self._is_closed and not self._buffered
+    def _unregister_if_done(self) -> None:
+        """Unregister once it is closed, and the program knows the result of every message."""
+        if self._is_closed and not self._buffered and self.is_idle:
+            if self._is_left:
+                self._failures.log()
+            if not self._failures.unreported:
+                self.open_producers.discard(self)
+
+    def log_failures(self) -> None:
+        """Internal: warn of the submitted messages that are not known to be stored."""
+        self._failures.log(sum(batch.submitted for batch in self._unfinished()))
+
+    def _unfinished(self) -> list[OutgoingBatch]:
+        return [batch for send_queue in self._send_queues for batch in send_queue.batches()]
 
     @property
     def is_idle(self) -> bool:
@@ -241,6 +275,7 @@ class Producer:
         self.ended(QueueNotFound(f"queue {self.queue!r} was deleted"))
         while self._send_queues:
             self._send_queues.pop().close()
+        self._unregister_if_done()
 
     def stop(self, error: RaftqError) -> None:
         """Internal: fail all pending sends with `error`."""
@@ -248,6 +283,7 @@ class Producer:
         for send_queue in self._send_queues:
             send_queue.close()
             send_queue.fail_all(error)
+        self._unregister_if_done()
 
     def lend(self) -> DirectProducer | None:
         """Internal: let other threads send the next messages themselves (`direct.py`). Return None if they cannot."""
@@ -328,9 +364,11 @@ class Producer:
         if self._buffered >= BUFFER_BYTES:
             await self._wait_for_space()
         batch, position = self._add(body, key, headers, options)
-        if batch.error is not None and not batch.submitted:
-            self._keep(batch.error)  # This message filled the batch, which failed at once.
-        batch.submitted = True
+        if batch.error is not None:
+            self._failures.add(
+                batch.error, 1
+            )  # This message filled the batch, which failed at once.
+        batch.submitted += 1
         return PendingReceipt(batch, position)
 
     async def send_many(
@@ -424,18 +462,18 @@ class Producer:
         Raises:
             ExceptionGroup: The errors of messages submitted since the last flush.
         """
+        await self.drain()
+        self._failures.raise_all()
+
+    async def drain(self) -> None:
+        """Internal: as `flush`, but keep the failures."""
         self._router.check_loop()
         self._seal_all()
         for send_queue in self._send_queues:
             send_queue.resume()
         # Listed first, because a batch may move to another send queue meanwhile.
-        for batch in [batch for send_queue in self._send_queues for batch in send_queue.batches()]:
+        for batch in self._unfinished():
             await batch.wait(self._loop)
-        failures, self._failures = self._failures, []
-        if failures:
-            raise ExceptionGroup(
-                f"{counted(len(failures), 'batch', 'batches')} for {self.queue!r} failed", failures
-            )
 
     # --- Batching ----------------------------------------------------------------------------
 
@@ -614,7 +652,7 @@ class Producer:
         if batch.error is not None:
             self._has_unknown |= batch.error.outcome == "unknown"
             if batch.submitted:
-                self._keep(batch.error)
+                self._failures.add(batch.error, batch.submitted)
         if isinstance(batch.error, QueueFull):  # Its limits may be lower than they were.
             self._refresh_at = self._clock.monotonic()
             self._router.refresh_soon(self.queue)
@@ -628,10 +666,8 @@ class Producer:
                     future.set_result(None)
         if send_queue.open is not None and self._linger is None and not send_queue.is_backlogged:
             self._seal(send_queue)
-
-    def _keep(self, failure: RaftqError) -> None:
-        if len(self._failures) < FAILURES_MAX:
-            self._failures.append(failure)
+        if self._is_closed:
+            self._unregister_if_done()
 
     async def _wait_for_space(self) -> None:
         while self._buffered >= BUFFER_BYTES:
