@@ -100,7 +100,13 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
         return self.dedup_id and f"{self.dedup_id}:{offset}"
 
 
+class _EncodedArguments(msgspec.Struct):
+    args: list[Any]
+    kwargs: dict[str, Any]
+
+
 _DECODER: Final = msgspec.json.Decoder(Call)
+_ARGUMENTS_DECODER: Final = msgspec.json.Decoder(_EncodedArguments)
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 
 
@@ -121,6 +127,16 @@ def _fields(call: Call) -> dict[str, Any]:
     if call.typed_arguments:
         fields["task"] += _suffix(call)
     return fields
+
+
+def with_arguments_of(call: Call, body: bytes) -> Call:
+    """Return the call with the arguments in its encoding, which share no list or dict with the caller's."""
+    try:
+        own = _ARGUMENTS_DECODER.decode(body)
+    except ValueError:  # See `_parse`.
+        fields = json.loads(body)
+        own = _EncodedArguments(args=fields["args"], kwargs=fields["kwargs"])
+    return msgspec.structs.replace(call, args=own.args, kwargs=own.kwargs)
 
 
 def with_names(body: bytes, names: tuple[str, ...]) -> bytes:

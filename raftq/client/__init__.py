@@ -6,7 +6,8 @@
 - `producing/`, `consuming/`, `transactions/`, `administration/`: the operations.
 - `transport/`: URLs, connections, routing, retries and sessions.
 - `reading/`: reads of logs and keys. `message_walk`, `browse`: inspect messages without delivering them.
-- `sharing`: concurrent calls share a request. `variables`: sets a context variable for a block.
+- `sharing`: concurrent calls share a request. `single_flight`: they share a lookup or an opening.
+- `variables`: sets a context variable for a block.
 - `message`, `options`, `results`: received messages, arguments and administrative results.
 - `encryption`, `tracing`, `ledger`, `hybrid_clock`: optional features and message timestamps.
 - `partitions`: batch-level access for connectors. `ports`: the clock, network and randomness.

@@ -9,9 +9,11 @@ from datetime import tzinfo
 from importlib import import_module
 from typing import Any, Final, NamedTuple, ParamSpec, Protocol, TypeVar, Unpack, overload
 from uuid import UUID
+from weakref import WeakSet
 
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.client.api import ClientOptions
+from raftq.client.blocking.bridge import process_lock
 from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.url import VARIABLE as URL_VARIABLE
@@ -132,6 +134,8 @@ class Jobs:
         """Internal: what `--app` has imported. It may set up what the tasks need, so processes import it first."""
         self._tasks = TaskRegistry(list(self._settings.queues))
         self._connection: _Connection | None = None
+        self._open_backends = WeakSet[ClusterBackend]()
+        """That of `_connection`, and replaced ones that a job or a call still uses."""
         self._recording: RecordingBackend | None = None  # In `testing`, it replaces the cluster.
 
     @property
@@ -508,9 +512,12 @@ class Jobs:
 
         A later `enqueue` or `get` connects again.
         """
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            connection.backend.close()
+        with process_lock():
+            self._connection = None
+            backends = list(self._open_backends)
+            self._open_backends.clear()
+        for backend in backends:
+            backend.close()
 
     async def aclose(self) -> None:
         """The async form of `close`."""
@@ -523,9 +530,18 @@ class Jobs:
         variables = [os.environ.get(name) for name in (URL_VARIABLE, KEYS_VARIABLE)]
         connection = self._connection
         if connection is None or connection.variables != variables:
-            backend = ClusterBackend(self._settings_with({}), self._tasks)
-            connection = self._connection = _Connection(backend, variables)
+            connection = self._connect(self._settings_with({}), variables)
         return connection.backend
+
+    def _connect(self, settings: Settings, variables: list[str | None]) -> _Connection:
+        """Create the backend, unless another thread has just done so. This makes no request."""
+        with process_lock():
+            connection = self._connection
+            if connection is None or connection.variables != variables:
+                backend = ClusterBackend(settings, self._tasks)
+                self._open_backends.add(backend)
+                connection = self._connection = _Connection(backend, variables)
+            return connection
 
     def _settings_with(self, client_options: dict[str, Any], *, needs_url: bool = True) -> Settings:
         """Return the settings with these client options, completed from the environment.

@@ -6,16 +6,23 @@ Rules:
    with `unique=` takes several requests, so it shares no round with another call of its key or unique value.
 2. After an error, no more is sent to that queue. A later call could overtake the failed one, and
    during an outage each request would wait for its own timeout.
+3. A call that its queue cannot take, as for its size, holds back only the later calls of its key. After such
+   a refusal the calls are checked against the queue's current options, and the others are sent again.
 """
 
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import dropwhile
 from typing import Final
 
-from raftq.errors import RaftqError
+from raftq.client.options import read_options
+from raftq.client.ports import SECOND_US
+from raftq.client.results import QueueSummary
+from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.jobs.absorbing import originals_in_batch
-from raftq.jobs.core.queues import OutgoingCall, TaskQueues
+from raftq.jobs.core.queues import OutgoingCall, TaskQueues, check_delay
+from raftq.jobs.sizes import check_call_size
 from raftq.jobs.unique import SentCall, UniqueSender, rules_of
 from raftq.task_groups import at_most, together
 
@@ -60,6 +67,61 @@ class BulkSend:
         ]
 
     async def _send_to(self, queue_name: str, positions: list[int]) -> None:
+        await self._send_until_error(queue_name, positions)
+        if not _is_refusal(self._errors.get(queue_name)):
+            return
+        await self._queues.refresh(queue_name)
+        queue = self._queues.known(queue_name)
+        if queue is None:
+            return
+        refused = self._refused_in_order(positions)
+        faults = self._faults(queue, refused)
+        if not faults:
+            return
+        error = self._errors.pop(queue_name)
+        for position in positions:
+            self._results.setdefault(position, error)
+        for position in refused:
+            del self._results[position]
+        self._results.update(faults)
+        await self._send_until_error(queue_name, [each for each in refused if each not in faults])
+
+    def _refused_in_order(self, positions: list[int]) -> list[int]:
+        """Return the refused and unsent calls that can still be stored in the order of their keys."""
+        by_key: dict[bytes | int, list[int]] = defaultdict(list)
+        for position in positions:
+            by_key[self._calls[position].key or position].append(position)
+        refused: list[int] = []
+        for of_key in by_key.values():
+            rest = list(dropwhile(self._is_stored, of_key))
+            if all(_is_refusal(self._results[each]) for each in rest if each in self._results):
+                refused += rest
+        return sorted(refused)
+
+    def _is_stored(self, position: int) -> bool:
+        return isinstance(self._results.get(position), SentCall)
+
+    def _faults(self, queue: QueueSummary, positions: list[int]) -> dict[int, RaftqError]:
+        """Return the errors of the calls that the queue cannot take, and of the later calls of their keys."""
+        faults: dict[int, RaftqError] = {}
+        by_key: dict[bytes | int, RaftqError] = {}
+        for position in positions:
+            call = self._calls[position]
+            key = call.key or position
+            if fault := by_key.get(key) or self._fault(queue, call):
+                faults[position] = by_key[key] = fault
+        return faults
+
+    def _fault(self, queue: QueueSummary, call: OutgoingCall) -> RaftqError | None:
+        try:
+            check_call_size(call, queue.config)
+            check_delay(call, queue.name, queue.config)
+            read_options(self._queues.message_in(queue, call).options, int(time.time() * SECOND_US))
+        except (InvalidArgument, MessageTooLarge) as error:
+            return error
+        return None
+
+    async def _send_until_error(self, queue_name: str, positions: list[int]) -> None:
         try:
             for position in positions:
                 await self._prepare(self._calls[position])
@@ -123,3 +185,8 @@ class BulkSend:
     def _fail(self, position: int, error: RaftqError) -> None:
         self._results[position] = error
         self._errors.setdefault(self._calls[position].queue_name, error)
+
+
+def _is_refusal(result: SentCall | RaftqError | None) -> bool:
+    """Whether nothing was stored, for a reason that may be the fault of a single call."""
+    return isinstance(result, InvalidArgument | MessageTooLarge) and result.outcome == "not_applied"

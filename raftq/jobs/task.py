@@ -9,7 +9,7 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
-from raftq.calls.format import Call, encode, shortest_body
+from raftq.calls.format import Call, encode, shortest_body, with_arguments_of
 from raftq.client.options import Moment, duration_us, parse_timestamp_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.many import check_extras
@@ -168,6 +168,8 @@ class Task(Generic[Arguments, Result]):
         )
         try:
             body = encode(call)
+            # The call may be encoded again, as with a unique token, after its caller has gone on.
+            call = with_arguments_of(call, body)
         except (ValueError, RecursionError) as error:
             raise InvalidCall(f"the arguments of {task.name} are not plain JSON: {error}") from None
         queue_name = overrides.queue or task.queue_name

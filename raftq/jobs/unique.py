@@ -36,6 +36,7 @@ from raftq.calls.aborts import abort_log
 from raftq.calls.format import MalformedTask, decode, encode, scoped_dedup_id
 from raftq.calls.seen import MessageLocation
 from raftq.client.client import BaseClient
+from raftq.client.partial_effects import after_effect
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus, QueueSummary
@@ -125,9 +126,11 @@ class UniqueSender:
         """Send a call, or return the receipt of the waiting job that absorbs it. Raises: RaftqError."""
         try:
             return await self._send(outgoing)
-        except QueueNotFound:  # The second try creates the log again.
+        except QueueNotFound as error:  # The second try creates the log again.
             self._results.forget()
-        return await self._send(outgoing)
+            may_be_stored = error.outcome == "unknown"
+        with after_effect(has_effect=may_be_stored):
+            return await self._send(outgoing)
 
     async def _send(self, outgoing: OutgoingCall) -> SentCall:
         queue = rules_of(await self._queues.summary(outgoing.queue_name))
@@ -155,7 +158,8 @@ class UniqueSender:
         if outgoing.key is None or not request.queue.is_ordered:
             return sent
         if not sent.receipt.duplicate:
-            await self._retire_overtaken(request, sent)
+            with after_effect():
+                await self._retire_overtaken(request, sent)
             return sent
         await self._note_other_tasks(sent, outgoing.key)
         if not self.needs_token(outgoing, request.queue):

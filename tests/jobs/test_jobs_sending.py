@@ -107,7 +107,7 @@ def test_the_error_of_a_batch_names_the_unconfirmed_calls(jobs, client, prefix):
     small, large = jobs.remote("small"), jobs.remote("large", queue="other")
     batch = jobs.batch()
     with pytest.raises(MessageTooLarge, match=r"2 of 4: 1 \(large\), 2 \(large\)") as raised:
-        add_all(batch, [(small, 0), (large, "x" * 3000), (large, 2), (small, 3)])
+        add_all(batch, [(small, 0), (large, "x" * 3000), (large, "y" * 3000), (large, 3)])
     assert (raised.value.failed, raised.value.outcome) == ((1, 2), "not_applied")
     assert [job.status().state for job in batch.jobs] == ["ready", "ready"]
 

@@ -7,11 +7,12 @@ because every refused request would add an entry to the audit trail.
 import asyncio
 import math
 import time
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from raftq.client.client import BaseClient
 from raftq.client.compat.older_nodes import lacks_operation
+from raftq.client.single_flight import SingleFlight
 from raftq.errors import AccessDenied, RaftqError
 from raftq.worker.logs import describe, escape, log
 
@@ -43,12 +44,14 @@ class CachedPermission:
         self._queue = queue
         self._is_granted = False
         self._asked_at = -math.inf
+        self._requests = SingleFlight[bool]()
 
     async def is_given(self) -> bool:
         """Return whether the user has the permission. Raises: RaftqError."""
         now = asyncio.get_running_loop().time()
         if now - self._asked_at >= _GRANT_SECONDS:
-            self._is_granted = await is_granted(self._client, self._permission, self._queue)
+            request = partial(is_granted, self._client, self._permission, self._queue)
+            self._is_granted = await self._requests.run(None, request, seconds=self._client.timeout)
             self._asked_at = now
         return self._is_granted
 

@@ -4,7 +4,7 @@
 into a message that suits them.
 
 Nothing here takes a lock: a lock could be held across a fork, and during an outage each caller would
-wait for the timeouts of all before it. Callers that race only repeat idempotent requests.
+wait for the timeouts of all before it. Concurrent callers share one lookup instead.
 """
 
 import asyncio
@@ -13,6 +13,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftq.calls.format import Call, body_with_digest, level_of, shortest_body, with_names
@@ -24,6 +25,7 @@ from raftq.client.producing.direct import OneMessage
 from raftq.client.producing.receipts import Receipt
 from raftq.client.queue_lookup import once_created
 from raftq.client.results import QueueSummary
+from raftq.client.single_flight import SingleFlight
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
 from raftq.jobs.core.settings import Settings
 from raftq.limits import DEFAULT_MESSAGE_BYTES, DELAY_MICROS_MAX
@@ -95,6 +97,7 @@ class TaskQueues:
         self._new_queue = new_queue
         self._queues: dict[str, QueueSummary] = {}
         self._read_at: dict[str, float] = {}
+        self._lookups = SingleFlight[QueueSummary]()
         self._checked_ids: dict[str, int] = {}
         """By name, the last queue whose options were checked, so that each warning comes once."""
 
@@ -231,6 +234,11 @@ class TaskQueues:
         """Create the queue if it is missing, and return it as it was last seen. Raises: RaftqError."""
         if (queue := self._queues.get(queue_name)) is not None:
             return queue
+        provide = partial(self._provide, queue_name, awaits_deletion=awaits_deletion)
+        key = queue_name, awaits_deletion
+        return await self._lookups.run(key, provide, seconds=self._client.timeout)
+
+    async def _provide(self, queue_name: str, *, awaits_deletion: bool) -> QueueSummary:
         wanted = self._new_queue(queue_name)
         queue = await provide_queue(
             self._client, self.settings.queue(queue_name), wanted, awaits_deletion=awaits_deletion
@@ -322,6 +330,18 @@ def check_size(body: bytes, max_message_bytes: Size | None, *, added_bytes: int 
     if size > limit:
         raise MessageTooLarge(
             f"the task has {size} bytes, and its queue's max_message_bytes is {limit}"
+        )
+
+
+def takes_delays(options: Mapping[str, Any]) -> bool:
+    return options.get("ordering") != "timestamp"
+
+
+def check_delay(outgoing: OutgoingCall, queue: str, options: Mapping[str, Any]) -> None:
+    """Refuse a delayed call if a queue with these options would. Raises: InvalidArgument."""
+    if outgoing.call.run_after is not None and not takes_delays(options):
+        raise InvalidArgument(
+            f"the queue {queue!r} is ordered by timestamp, so it accepts neither delay nor deliver_at"
         )
 
 

@@ -25,6 +25,7 @@ from raftq.client.borrowed_keys import borrow_key
 from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
+from raftq.client.single_flight import SingleFlight
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
 from raftq.jobs.core.queues import TaskQueues, provide_queue
 from raftq.jobs.core.settings import RESULTS_LOG
@@ -45,6 +46,7 @@ class ResultLog:
         self._client = client
         self._queues = queues
         self._log: QueueSummary | None = None
+        self._lookups = SingleFlight[QueueSummary]()
         self._logged_at = -math.inf
 
     @property
@@ -62,8 +64,8 @@ class ResultLog:
         settings = self._queues.settings
         found = self._log
         if found is None:
-            options = settings.new_results_log(has_encrypted_queue=bool(encrypted))
-            found = await provide_queue(self._client, self.name, options)
+            look_up = partial(self._look_up, has_encrypted_queue=bool(encrypted))
+            found = await self._lookups.run(bool(encrypted), look_up, seconds=self._client.timeout)
         problem = result_log_problem(found, encrypted)
         self._log = None if problem else found  # An operator may replace a log that is refused.
         if problem:
@@ -71,6 +73,10 @@ class ResultLog:
         if found.config.get("encrypted"):
             borrow_key(self._client, found.name, settings.queues_with_keys)  # Rule 3.
         return found
+
+    async def _look_up(self, *, has_encrypted_queue: bool) -> QueueSummary:
+        options = self._queues.settings.new_results_log(has_encrypted_queue=has_encrypted_queue)
+        return await provide_queue(self._client, self.name, options)
 
     def forget(self) -> None:
         """Drop the cached log, so that the next `provide` looks it up again."""

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftq.calls.flows.plan import CALLS_MAX, PlannedCall
 from raftq.calls.format import Call, InFlow, encode
 from raftq.errors import InvalidArgument
-from raftq.jobs.core.queues import OutgoingCall
+from raftq.jobs.core.queues import OutgoingCall, check_delay
 from raftq.jobs.definitions import KEEP_RESULT, TaskDefinition
 from raftq.jobs.sizes import check_call_size
 from raftq.text.parsing import parse_duration
@@ -39,16 +39,9 @@ def check_queue(outgoing: OutgoingCall, queue: str, options: Mapping[str, Any]) 
     wanted = parse_duration(options.get("dedup_window") or 0, "dedup_window")
     if not options.get("dedup_window_us") and not wanted:
         raise InvalidArgument(lacks_window(queue))
-    if outgoing.call.run_after is not None and not takes_delays(options):
-        raise InvalidArgument(
-            f"the queue {queue!r} is ordered by timestamp, so it accepts neither delay nor deliver_at"
-        )
+    check_delay(outgoing, queue, options)
     call = replace(_keeping_result(outgoing.call), flow=_LONGEST_FLOW)
     check_call_size(outgoing._replace(call=call, body=encode(call)), options)
-
-
-def takes_delays(options: Mapping[str, Any]) -> bool:
-    return options.get("ordering") != "timestamp"
 
 
 def lacks_window(queue: str) -> str:

@@ -13,6 +13,7 @@ import asyncio
 import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -24,6 +25,7 @@ from raftq.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG, create
 from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
+from raftq.client.single_flight import SingleFlight
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.jobs.core.log_access import CachedPermission
 from raftq.jobs.core.queues import TaskQueues, deserves_second_try, provide_queue
@@ -61,6 +63,8 @@ class FlowSender:
         self._is_prepared_for: set[tuple[str, ...]] = set()
         """The sets of encrypted queues for which the journal and the log of results were checked."""
         self._grants: dict[str, CachedPermission] = {}
+        self._lookups = SingleFlight[Mapping[str, Any] | None]()
+        self._preparations = SingleFlight[None]()
         self._journal_id: int | None = None
 
     async def recent_options(self, queue_name: str) -> Mapping[str, Any] | None:
@@ -71,7 +75,8 @@ class FlowSender:
         with suppress(RaftqError, TimeoutError):
             async with asyncio.timeout(_ASK_SECONDS):
                 if await self._may_send(queue_name):
-                    return await self._queues.current_options(queue_name)
+                    look_up = partial(self._queues.current_options, queue_name)
+                    return await self._lookups.run(queue_name, look_up, seconds=_ASK_SECONDS)
         return None if known is None else known.config
 
     async def _may_send(self, queue_name: str) -> bool:
@@ -95,7 +100,8 @@ class FlowSender:
     async def _send_once(self, call: Call, plan: FlowPlan) -> Receipt:
         encrypted = await self._check_members(plan)
         if encrypted not in self._is_prepared_for:
-            await self._prepare(encrypted)
+            prepare = partial(self._prepare, encrypted)
+            await self._preparations.run(encrypted, prepare, seconds=self._client.timeout)
             self._is_prepared_for.add(encrypted)
         if encrypted:  # The client sends to whichever queue has the name now.
             self._queues.forget(FLOWS_QUEUE)

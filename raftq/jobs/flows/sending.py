@@ -43,11 +43,11 @@ from raftq.errors import (
     RaftqError,
 )
 from raftq.jobs.core.log_access import CachedPermission
-from raftq.jobs.core.queues import OutgoingCall, TaskQueues
+from raftq.jobs.core.queues import OutgoingCall, TaskQueues, takes_delays
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.failure import Failure, with_failure
 from raftq.jobs.flows.leases import FlowLease
-from raftq.jobs.flows.planning import lacks_window, outgoing_of, takes_delays
+from raftq.jobs.flows.planning import lacks_window, outgoing_of
 from raftq.jobs.on_failure import call_bytes_max
 from raftq.task_groups import together
 from raftq.worker.logs import describe
