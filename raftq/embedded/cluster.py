@@ -92,6 +92,8 @@ class Cluster(Lifecycle[BlockingCluster]):
         self._members: dict[str, str] = {}
         # The ports stay reserved until `stop`, so that a node that is down finds them free again.
         self._reservations = ExitStack()
+        self._stop_calls = 0
+        """A start compares it before and after, because `stop` cannot find a node that is still starting."""
 
     @property
     def url(self) -> str:
@@ -115,12 +117,15 @@ class Cluster(Lifecycle[BlockingCluster]):
             Corrupted: A data directory is damaged.
             NoQuorum: The cluster did not become ready in time.
         """
+        stop_calls = self._stop_calls
         try:
             await self._pick_addresses()
             # Lower names dial higher ones, so in this order no connection is refused.
             for name in reversed(self.names):
                 await type(self).start_node(self, name)
             self.nodes = {name: self.nodes[name] for name in self.names}
+            if self._stop_calls != stop_calls:
+                raise InvalidArgument("the cluster was stopped while it started")
             await type(self).ready(self)
         except BaseException:
             await type(self).stop(self)
@@ -162,6 +167,7 @@ class Cluster(Lifecycle[BlockingCluster]):
         )
         if self._is_blocking:
             node._make_blocking()  # noqa: SLF001
+        stop_calls = self._stop_calls
         try:
             await node.start()
         except OSError as error:
@@ -169,6 +175,8 @@ class Cluster(Lifecycle[BlockingCluster]):
                 f"node {name} cannot start: {error}; choose another data directory, or another port"
             ) from error
         self.nodes[name] = node
+        if self._stop_calls != stop_calls:
+            node.kill()
         return node
 
     async def stop_node(self, name: str) -> None:
@@ -197,6 +205,7 @@ class Cluster(Lifecycle[BlockingCluster]):
 
     async def stop(self) -> None:
         """Stop every node. A second call does nothing."""
+        self._stop_calls += 1
         # Skip leadership transfers, because no node will remain to take over.
         for node in self.nodes.values():
             node.kill()

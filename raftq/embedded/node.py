@@ -168,7 +168,7 @@ class Node(Lifecycle[BlockingNode]):
             peer_listen=peer_listen,
             peer_advertise=peer_advertise,
             join=join,
-            seeds=seeds,
+            seeds=list(seeds) if isinstance(seeds, list) else seeds,
             replication_factor=replication_factor,
             groups=groups,
             labels=dict(labels or {}),
@@ -194,6 +194,8 @@ class Node(Lifecycle[BlockingNode]):
         self._local = LoopRuntime(self._options)
         self._runtime: NodeRuntime = self._local
         self._addresses: BoundAddresses | None = None
+        self._is_starting = False
+        self._is_stopped = False
 
     async def start(self) -> None:
         """Open the node's ports. This does not wait for other nodes; `ready` does.
@@ -205,10 +207,20 @@ class Node(Lifecycle[BlockingNode]):
                 cluster, the name is taken, or the node was removed.
             Corrupted: The data directory is damaged.
         """
-        if self._addresses is not None:
+        if self._is_starting or self._addresses is not None:
             raise InvalidArgument("a node is started once; make another Node to restart it")
         if self._is_blocking and self._run_in == "loop":
             raise InvalidArgument('run_in="loop" needs `async with`')
+        self._is_starting = True
+        self._is_stopped = False
+        try:
+            await self._start_runtime()
+        finally:
+            self._is_starting = False
+        if self._is_stopped:  # That stop may have found nothing to close yet.
+            self.kill()
+
+    async def _start_runtime(self) -> None:
         if not self._shared:
             await wait_for_previous_worker(self.data)  # gunicorn's reload overlaps two workers.
         if self._shared or self._run_in == "process":
@@ -280,8 +292,10 @@ class Node(Lifecycle[BlockingNode]):
 
     async def stop(self) -> None:
         """Transfer leaderships and close the logs. A second call does nothing."""
+        self._is_stopped = True
         await self._runtime.stop()
 
     def kill(self) -> None:
         """Stop at once, as in a crash. From a shared node, this process only detaches, as in `stop`."""
+        self._is_stopped = True
         self._runtime.kill()

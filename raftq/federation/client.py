@@ -35,6 +35,8 @@ from raftq.federation.sending import FederatedReceipt, FederatedReceipts, Federa
 from raftq.federation.sharding import ShardAdministration
 from raftq.federation.subscriptions import refuse_filter
 from raftq.filters import Filter
+from raftq.outcomes import combined
+from raftq.partial_effects import apply_all, check_all_applied
 from raftq.text.parsing import Duration, Size
 
 
@@ -232,14 +234,11 @@ class BaseFederatedClient(
             *(member.run(work(member, some)) for member, some in shares.items()),
             return_exceptions=True,
         )
-        stale: list[RaftqError] = []
-        for result in results:
-            if isinstance(result, StaleReceipt):
-                stale.append(result)
-            elif isinstance(result, BaseException):
-                raise result
+        stale = [each for each in results if isinstance(each, StaleReceipt)]
+        # A cluster that reports stale receipts has settled its other messages.
+        check_all_applied([None if each in stale else each for each in results])
         if stale:
-            raise StaleReceipt(str(stale[0]), failed=tuple(f for e in stale for f in e.failed))
+            raise combined(stale)
 
     async def ack(self, messages: Messages) -> None:
         """Acknowledge messages. Raises: StaleReceipt; ConnectionFailed if a cluster is lost."""
@@ -339,7 +338,7 @@ class BaseFederatedClient(
         """Extend or shorten leases, given pairs of a handle and seconds from now."""
         return await self._settle_leases(
             queue,
-            list(timeouts),
+            [(handle, seconds) for handle, seconds in timeouts],
             lambda member, pairs: member.set_lease_timeouts(
                 queue, pairs, subscription=subscription
             ),
@@ -367,11 +366,7 @@ class BaseFederatedClient(
                     results[at] = result
             return [at for at, result in settled.items() if result == "invalid"]
 
-        shares: dict[str, list[int]] = {}
-        for position, (text, _) in enumerate(pairs):
-            shares.setdefault(text.partition(".")[2], []).append(position)
-        shares.pop("", None)
-        for cluster, positions in shares.items():
+        async def settle_share(cluster: str, positions: list[int]) -> None:
             unknown, has_moved = positions, False
             try:
                 if cluster in registry.clusters:
@@ -387,6 +382,12 @@ class BaseFederatedClient(
                     registry.member(other).forget_queue(queue)  # It may have been there before.
                     with suppress(QueueNotFound if has_moved else RaftqError):
                         unknown = await settle_on(other, unknown)
+
+        shares: dict[str, list[int]] = {}
+        for position, (text, _) in enumerate(pairs):
+            shares.setdefault(text.partition(".")[2], []).append(position)
+        shares.pop("", None)
+        await apply_all(settle_share(cluster, positions) for cluster, positions in shares.items())
         return results
 
 

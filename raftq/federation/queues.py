@@ -8,6 +8,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import Any, TypeVar, Unpack, cast, get_args
@@ -53,6 +54,8 @@ from raftq.federation.subscriptions import (
 )
 from raftq.filters import Filter
 from raftq.ids import QueueId
+from raftq.outcomes import combined
+from raftq.partial_effects import after_effect, apply_all
 from raftq.placement.federation import Layout, Preference, QueueRecord
 from raftq.queue_options import FILTERS_KEY, exported_options
 from raftq.task_groups import together
@@ -99,6 +102,24 @@ def _on_cluster(dead_letter: DeadLetter, cluster: str) -> FederatedDeadLetter:
     return FederatedDeadLetter(**values, cluster=cluster)
 
 
+def _own(argument: Result) -> Result:
+    """Copy a mapping, which the caller may change while the call waits. Other values are checked later."""
+    return cast("Result", dict(argument)) if isinstance(argument, Mapping) else argument
+
+
+def _own_options(options: QueueOptions) -> QueueOptions:
+    return cast("QueueOptions", {name: _own(value) for name, value in options.items()})
+
+
+def _own_positions(
+    positions: Iterable[Receipt | tuple[int, int]],
+) -> list[Receipt | tuple[int, int]]:
+    """Copy positions, and any pair that is a list. Raises: InvalidArgument."""
+    if not isinstance(positions, Iterable):
+        raise InvalidArgument("expected a list of receipts, or of pairs (partition, offset)")
+    return [each if isinstance(each, Receipt) else copy(each) for each in positions]
+
+
 def _by_cluster(
     name: str,
     parts: list[MemberClient],
@@ -108,8 +129,6 @@ def _by_cluster(
     cluster: str | None,
 ) -> dict[str, list[Receipt | tuple[int, int]]]:
     """The positions in each part. `argument` names them in an error. Raises: InvalidArgument."""
-    if not isinstance(positions, Iterable):
-        raise InvalidArgument("expected a list of receipts, or of pairs (partition, offset)")
     chosen: dict[str, list[Receipt | tuple[int, int]]] = {part.name: [] for part in parts}
     for position in positions:
         own = getattr(position, "cluster", None) or _only_part(name, parts, argument)
@@ -211,7 +230,8 @@ class QueueAdministration:
             QueueExists: The queue exists with other clusters or options. With `exist_ok`, only
                 if the queues to adopt differ from each other, or lack the encryption asked for.
         """
-        registry, known, requested = self._registry, None, clusters
+        registry, known = self._registry, None
+        options = _own_options(options)
         prefer = cast("Preference", parse_choice(prefer, get_args(Preference), "prefer"))
         check_exist_ok(exist_ok)
         read_queue_options(options)
@@ -219,6 +239,7 @@ class QueueAdministration:
             isinstance(clusters, str) or not clusters or len(set(clusters)) < len(clusters)
         ):
             raise InvalidArgument(f"clusters is a list of distinct names, not {clusters!r:.100}")
+        clusters = requested = None if clusters is None else list(clusters)
         with suppress(QueueNotFound):
             known = await registry.fetch(name)
         if known is not None:
@@ -242,13 +263,14 @@ class QueueAdministration:
             first = registry.member(min(adopted or clusters))
             agreed = (await first.create_queue(name, exist_ok=True, **options)).options
             await extend_dead_letter_queue(registry, agreed, clusters)
-        made = await together(each.create_queue(name, **agreed) for each in members)
+        made = await apply_all(each.create_queue(name, **agreed) for each in members)
         if adopted:
             new = [each for each in members if each.name not in adopted]
-            await self._share_subscriptions(name, registry.member(min(adopted)), new)
+            with after_effect():
+                await self._share_subscriptions(name, registry.member(min(adopted)), new)
         parts = {cluster: part.id for cluster, part in zip(clusters, made, strict=True)}
         layout = Layout(parts, tuple(clusters), prefer)
-        with suppress(Busy):
+        with after_effect(), suppress(Busy):
             return _summary(
                 QueueRecord(name, await registry.write(name, 0, layout), layout), made[0]
             )
@@ -403,10 +425,12 @@ class QueueAdministration:
 
     async def update_queue(self, name: str, **options: Unpack[QueueOptions]) -> FederatedQueue:
         """Change options on every part."""
+        options = _own_options(options)
         members = await self._parts(name)
         await extend_dead_letter_queue(self._registry, options, [each.name for each in members])
-        parts = await together(each.update_queue(name, **options) for each in members)
-        return _summary(await self._registry.lookup(name), parts[0])
+        parts = await apply_all(each.update_queue(name, **options) for each in members)
+        with after_effect():
+            return _summary(await self._registry.lookup(name), parts[0])
 
     async def pause_queue(self, name: str) -> FederatedQueue:
         """Stop the deliveries of every part of the queue `name`. Sends go on.
@@ -438,9 +462,9 @@ class QueueAdministration:
 
         clusters = queue.layout.involved
         errors = await together(change(self._registry.member(each)) for each in clusters)
-        error = next(filter(None, errors), None)
-        if error is None:
+        if not any(errors):
             return _summary(queue, done[clusters[0]])
+        error = combined(list(filter(None, errors)))
         if not done:
             raise error
         verb, where = "paused" if is_paused else "resumed", ", ".join(sorted(done))
@@ -456,10 +480,13 @@ class QueueAdministration:
         expected: Mapping[str, str | None] | None = None,
     ) -> bool:
         """Change labels on every part, if the first part has the `expected` ones."""
+        changes = _own(changes)
+        expected = _own(expected)
         first, *others = await self._parts(name)
         if not await first.update_labels(name, changes, expected=expected):
             return False
-        return all(await together(each.update_labels(name, changes) for each in others))
+        with after_effect():
+            return all(await apply_all(each.update_labels(name, changes) for each in others))
 
     async def delete_queue(self, name: str, *, force: bool = False) -> None:
         """Delete every part; a queue with messages, or a log with a cursor that is behind, only with `force`."""
@@ -475,11 +502,12 @@ class QueueAdministration:
                 found = await member.call(ops.METADATA(queue=name, fresh=True))
                 # Refuses a log with a cursor that is behind.
                 await check_read(member.call, found["queues"][0])
-        for member in members:
-            with suppress(QueueNotFound):
+        for done, member in enumerate(members):
+            with after_effect(has_effect=done > 0), suppress(QueueNotFound):
                 part = queue.layout.parts[member.name]
                 await member.call(ops.DELETE_QUEUE(name=name, force=force, id=QueueId(part)))
-        await self._registry.write(name, queue.revision, None)
+        with after_effect():
+            await self._registry.write(name, queue.revision, None)
 
     async def subscribe(
         self,
@@ -523,17 +551,17 @@ class QueueAdministration:
     async def purge_queue(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> int:
         """Discard ready and delayed messages. Returns how many."""
         parts = await self._parts(name)
-        return sum(await together(p.purge_queue(name, subscription=subscription) for p in parts))
+        return sum(await apply_all(p.purge_queue(name, subscription=subscription) for p in parts))
 
     async def purge_dead(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> int:
         """Discard dead letters. Returns how many."""
         parts = await self._parts(name)
-        return sum(await together(p.purge_dead(name, subscription=subscription) for p in parts))
+        return sum(await apply_all(p.purge_dead(name, subscription=subscription) for p in parts))
 
     async def purge_leases(self, queue: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> int:
         """Discard leased messages. Returns how many."""
         parts = await self._parts(queue)
-        return sum(await together(p.purge_leases(queue, subscription=subscription) for p in parts))
+        return sum(await apply_all(p.purge_leases(queue, subscription=subscription) for p in parts))
 
     async def dead_letters(
         self,
@@ -583,13 +611,13 @@ class QueueAdministration:
         A receipt of this client names its cluster; a (partition, offset) pair needs `cluster` if the
         queue has several parts. With `cluster`, the receipts of other clusters are left out.
         """
+        receipts = _own_positions([receipts] if isinstance(receipts, Receipt) else receipts)
         parts = await self._parts(name, cluster)
-        if isinstance(receipts, Receipt):
-            receipts = [receipts]
         chosen = _by_cluster(name, parts, receipts, argument="receipts", cluster=cluster)
         cancelled = 0
         for part in parts:
-            cancelled += await part.cancel(name, chosen[part.name], ready=ready)
+            with after_effect(has_effect=cancelled > 0):
+                cancelled += await part.cancel(name, chosen[part.name], ready=ready)
         return cancelled
 
     async def redrive(
@@ -608,18 +636,19 @@ class QueueAdministration:
         `partition` selects that partition of each part. A receipt of this client names its cluster;
         other `offsets` need `cluster` if the queue has several parts.
         """
+        positions = _own_positions(() if offsets is None else offsets)
         parts = await self._parts(name, cluster)
-        positions = () if offsets is None else offsets
         chosen = _by_cluster(name, parts, positions, argument="offsets", cluster=cluster)
         total = Counter[str]()
         for part in parts:
-            done = await part.redrive(
-                name,
-                subscription=subscription,
-                reason=reason,
-                partition=partition,
-                offsets=None if offsets is None else chosen[part.name],
-                dry_run=dry_run,
-            )
+            with after_effect(has_effect=not dry_run and total.total() > 0):
+                done = await part.redrive(
+                    name,
+                    subscription=subscription,
+                    reason=reason,
+                    partition=partition,
+                    offsets=None if offsets is None else chosen[part.name],
+                    dry_run=dry_run,
+                )
             total.update(done.by_reason)
         return Redriven(total.total(), dict(total))

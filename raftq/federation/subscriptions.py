@@ -5,15 +5,18 @@ Every part gets a new subscription before a receiver takes a message from any of
 
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.client.single_flight import SingleFlight
 from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import PROBE_SECONDS, MemberClient, log
 from raftq.federation.subscription_markers import SubscriptionMarker
 from raftq.filters import Filter
+from raftq.partial_effects import after_effect, apply_all
 from raftq.placement.federation import Layout
 from raftq.queue_options import SubscriptionSpec
 from raftq.reserved_names import is_copied
@@ -95,6 +98,7 @@ class PartSubscriptions:
         """The parts that were available, and until when the check holds."""
         self._unfinished: set[tuple[str, str]] = set()
         """The queues and subscriptions whose creation by this client has reached only some parts."""
+        self._checks = SingleFlight[None]()
 
     async def create(
         self,
@@ -132,13 +136,15 @@ class PartSubscriptions:
         if may_be_new:
             await note.drop(members)
         self._unfinished.add((queue, name))
-        for member in members:
-            await subscribe(member)
+        for done, member in enumerate(members):
+            with after_effect(has_effect=done > 0):
+                await subscribe(member)
         self._unfinished.discard((queue, name))
-        if may_be_new:
-            found = await _find(members, queue, name)
-        if len(found) == len(members) and all(map(_is_lasting, found.values())):
-            await note.write(members)
+        with after_effect():
+            if may_be_new:
+                found = await _find(members, queue, name)
+            if len(found) == len(members) and all(map(_is_lasting, found.values())):
+                await note.write(members)
 
     async def delete(self, queue: str, name: str, layout: Layout) -> None:
         """Remove the subscription from every part. Raises: RaftqError."""
@@ -147,7 +153,7 @@ class PartSubscriptions:
         await together(member.reach() for member in members)
         if len(members) > 1:
             await SubscriptionMarker(queue, name, layout).drop(members)
-        await together(member.unsubscribe(queue, name) for member in members)
+        await apply_all(member.unsubscribe(queue, name) for member in members)
 
     async def ensure(self, queue: str, name: str, layout: Layout) -> None:
         """Create the subscription where it is missing, and keep it from expiring in any part.
@@ -162,6 +168,13 @@ class PartSubscriptions:
         known, until = self._checked.get(key, (None, 0.0))
         if known == parts and self._registry.now() < until:
             return
+        check = partial(self._check, queue, name, layout, parts)
+        await self._checks.run((key, *parts), check, seconds=self._registry.timeout)
+
+    async def _check(self, queue: str, name: str, layout: Layout, parts: object) -> None:
+        """Do the requests of `ensure`, and remember that they hold for these available `parts`."""
+        members = list(map(self._registry.member, layout.readable))
+        key = queue, name
         found = await _find(members, queue, name)
         if not (found or key in self._unfinished):
             return  # The receive reports what is wrong, or is served by the groups that are left.

@@ -9,6 +9,7 @@ from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.job import Job, JobBackend, JobTracker
 from raftq.jobs.task import Task
+from raftq.outcomes import combined
 
 Arguments = ParamSpec("Arguments")
 
@@ -118,14 +119,13 @@ class Batch:
 def _unconfirmed(calls: list[OutgoingCall], errors: dict[int, RaftqError]) -> RaftqError:
     """Build one error for the batch, of the first error's type. It omits arguments, which may be secret."""
     positions = tuple(errors)
-    first = errors[positions[0]]
+    whole = combined(list(dict.fromkeys(errors.values())))
     names = [f"{position} ({calls[position].call.task})" for position in positions[:_NAMED_MAX]]
     if len(positions) > _NAMED_MAX:
         names.append("and the others in `failed`")
-    may_be_stored = any(error.outcome == "unknown" for error in errors.values())
-    return type(first)(
-        f"{first}. Unconfirmed calls of the batch, {len(errors)} of {len(calls)}: {', '.join(names)}",
-        outcome="unknown" if may_be_stored else "not_applied",
-        retry_after=first.retry_after,
+    return type(whole)(
+        f"{whole}. Unconfirmed calls of the batch, {len(errors)} of {len(calls)}: {', '.join(names)}",
+        outcome=whole.outcome,
+        retry_after=whole.retry_after,
         failed=positions,
     )

@@ -36,7 +36,6 @@ from raftq.calls.aborts import abort_log
 from raftq.calls.format import MalformedTask, decode, encode, scoped_dedup_id
 from raftq.calls.seen import MessageLocation
 from raftq.client.client import BaseClient
-from raftq.client.partial_effects import after_effect
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus, QueueSummary
@@ -58,6 +57,7 @@ from raftq.jobs.core.queues import OutgoingCall, TaskQueues, is_ordered_by_key
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import TaskDefinition, TaskRegistry
 from raftq.jobs.tokens import TokenHistory, TokenLog, UniqueToken, new_token
+from raftq.partial_effects import after_effect
 from raftq.task_groups import together
 
 _RACES_MAX: Final = 3

@@ -119,6 +119,8 @@ class RequestError(Exception):
     reason: str
     status: int = 0
     code: str = ""
+    follows_unknown: bool = False
+    """Whether an earlier attempt may have had an effect, which this one's refusal does not undo."""
 
     @property
     def is_transient(self) -> bool:
@@ -150,7 +152,7 @@ class RequestError(Exception):
         return self.status == 501 or self.code == "NotImplemented" or names_header
 
     def explained(self, verb: str, url: str) -> RaftqError:
-        outcome: Final = "unknown" if self.is_transient else None
+        outcome: Final = "unknown" if self.is_transient or self.follows_unknown else None
         return self.kind(f"cannot {verb} {url}: {self.reason}", outcome=outcome)
 
 

@@ -10,7 +10,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import suppress
 from functools import partial
 from typing import IO, Any, Final, TypeVar
@@ -18,6 +18,7 @@ from typing import IO, Any, Final, TypeVar
 from raftq.backoff import Backoff
 from raftq.errors import InvalidArgument
 from raftq.limits import MIB
+from raftq.partial_effects import after_effect, check_all_applied
 from raftq.stores.s3_bucket import Bucket
 from raftq.stores.s3_errors import UPLOAD_LOST, RequestError
 from raftq.stores.s3_replies import PAGE_KEYS, ListedObject
@@ -160,6 +161,7 @@ class S3Store:
             try:
                 self._upload_in_parts(upload)
             except RequestError as error:
+                error.follows_unknown |= restarts > 0
                 if error.code not in _ENDS_UPLOAD or restarts == _UPLOAD_RESTARTS:
                     raise
             else:
@@ -262,12 +264,24 @@ class S3Store:
         """
         keys = [self._key(name) for name in names]
         deleted: set[str] = set()
-        with suppress(RequestError):
+        is_in_doubt = False
+        try:
             for start in range(0, len(keys), PAGE_KEYS):
                 deleted |= self._bucket.delete_many(keys[start : start + PAGE_KEYS])
-        remaining = [name for name in names if self._key(name) not in deleted]
-        with ThreadPoolExecutor(_DELETES_AT_ONCE, "raftq-delete") as pool:
-            list(pool.map(self.delete, remaining))
+        except RequestError as error:
+            is_in_doubt = error.may_have_applied
+        with after_effect(has_effect=is_in_doubt or bool(deleted)):
+            self._delete_singly([name for name in names if self._key(name) not in deleted])
+
+    def _delete_singly(self, names: Sequence[str]) -> None:
+        """Delete objects until the first error. During an outage, each would wait for its own timeout."""
+        pool = ThreadPoolExecutor(_DELETES_AT_ONCE, "raftq-delete")
+        try:
+            deletes = [pool.submit(self.delete, name) for name in names]
+            wait(deletes, return_when=FIRST_EXCEPTION)
+        finally:
+            pool.shutdown(cancel_futures=True)
+        check_all_applied([each.exception() for each in deletes if not each.cancelled()])
 
     def _key(self, name: str) -> str:
         """Return an object's key.
@@ -299,10 +313,13 @@ class S3Store:
             unless: The codes after which another attempt is useless.
         """
         retries, has_stalled = 0, False
+        may_have_applied = False
         while True:
             try:
                 return attempt()
             except RequestError as error:
+                error.follows_unknown = may_have_applied
+                may_have_applied |= error.may_have_applied
                 if not error.is_transient or error.code in unless or retries == _RETRIES:
                     raise
                 if error.is_stall:

@@ -160,3 +160,30 @@ def test_nothing_global_is_touched(tmp_path):
     asyncio.run(main())
     assert handlers == (logging.getLogger("raftq").handlers, logging.getLogger().handlers)
     assert metrics == {metric.name for metric in REGISTRY.collect()}
+
+
+def test_a_node_that_is_stopped_while_it_starts_does_not_run_on(tmp_path):
+    async def main():
+        node = Node(data=tmp_path, admin_password="a long password")
+        starting = asyncio.create_task(node.start())
+        await asyncio.sleep(0)
+        with pytest.raises(InvalidArgument, match="started once"):
+            await node.start()
+        await node.stop()
+        await starting
+        assert not node.is_running
+
+    asyncio.run(main())
+
+
+def test_a_cluster_that_is_stopped_while_it_starts_leaves_no_node(tmp_path):
+    async def main():
+        cluster = Cluster(2, data=tmp_path)
+        starting = asyncio.create_task(cluster.start())
+        await asyncio.sleep(0)
+        await cluster.stop()
+        with pytest.raises(InvalidArgument, match="stopped while"):
+            await starting
+        assert not any(node.is_running for node in cluster.nodes.values())
+
+    asyncio.run(main())

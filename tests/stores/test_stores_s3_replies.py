@@ -251,3 +251,13 @@ def test_a_name_cannot_lead_elsewhere(mock, store, name):
     with pytest.raises(InvalidArgument, match="not the name of an object"):
         store.read(name)
     assert mock.requests == []
+
+
+@pytest.mark.parametrize("method", ["write", "delete", "delete_all"])
+def test_a_refusal_after_a_lost_reply_has_an_unknown_outcome(mock, store, method):
+    replies = iter([(502, b"Bad gateway")])
+    mock.fault = lambda *_: next(replies, error(403, "AccessDenied"))
+    for outcome in "unknown", "not_applied":
+        with pytest.raises(AccessDenied) as caught:
+            getattr(store, method)(*CALLS[method])
+        assert caught.value.outcome == outcome

@@ -54,6 +54,7 @@ class Broker:
         self.is_in_event_loop = False  # Whether kombu's own event loop drives the connection.
         self._timeouts: set[asyncio.Timeout] = set()
         self._bridge = Bridge(self._client)  # The private thread and its loop.
+        self._tasks: list[asyncio.Task[None]] = []
         self.inbox = ReadyConsumers()  # The consumers that have a message or an error.
         try:
             self._bridge.run(self._start())
@@ -173,6 +174,8 @@ class Broker:
             self.inbox.close()
 
     async def _disconnect(self) -> None:
+        if self._tasks:  # An interrupted start has no publisher.
+            self.publisher.log_unsent_events()
         # This ends: a consumer that is interrupted while it sends its acks stays closed.
         while True:
             with suppress(TimeoutError):

@@ -19,6 +19,7 @@ from raftq.contrib.kombu.queues import DeclaredQueues, log
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.redaction import printable
 from raftq.task_groups import finish_all
+from raftq.text.plurals import counted
 
 EVENTS_MAX: Final = 10_000
 """The most events that wait to be sent. Older ones are dropped."""
@@ -43,6 +44,7 @@ class Publisher:
         self._loop = asyncio.get_running_loop()
         self._events: deque[_PendingEvent] = deque(maxlen=EVENTS_MAX)
         self._sending_events: asyncio.Task[None] | None = None
+        self._events_in_flight = 0
 
     async def route(self, exchange: str, key: str) -> set[str]:
         return (await self._queues.topology.read()).route(exchange, key) if exchange else {key}
@@ -114,7 +116,8 @@ class Publisher:
             try:
                 tables = await self._queues.topology.read()
                 by_queue: dict[str, list[_PendingEvent]] = {}
-                for _ in range(len(self._events)):
+                self._events_in_flight = len(self._events)
+                for _ in range(self._events_in_flight):
                     event = self._events.popleft()
                     for queue in tables.route(event.exchange, event.key):
                         by_queue.setdefault(queue, []).append(event)
@@ -122,6 +125,7 @@ class Publisher:
             except RaftqError as error:
                 log.info("cannot send events: %s", printable(error))
                 await asyncio.sleep(1)
+            self._events_in_flight = 0
 
     async def _send_in_order(self, queue: str, events: list[_PendingEvent]) -> None:
         with suppress(QueueNotFound):
@@ -133,3 +137,8 @@ class Publisher:
     async def flush(self) -> None:
         if self._sending_events is not None:
             await asyncio.wait([self._sending_events])
+
+    def log_unsent_events(self) -> None:
+        """Say how many events the closing connection leaves unconfirmed."""
+        if count := len(self._events) + self._events_in_flight:
+            log.warning("closing the connection may lose %s", counted(count, "monitoring event"))

@@ -13,6 +13,7 @@ A stale layout loses nothing: a part is deleted only when it is empty, and produ
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Final, Self
 
 import msgspec
@@ -21,6 +22,7 @@ from raftq.client.compat.older_nodes import lacks_field
 from raftq.client.lifetime import take_over
 from raftq.client.message import BaseMessage, WrapSettler
 from raftq.client.ports import SECOND_US, Outside, real_outside
+from raftq.client.single_flight import SingleFlight
 from raftq.client.transport.sweeper import CacheSweeper
 from raftq.client.transport.url import Servers, parse_url
 from raftq.errors import (
@@ -112,6 +114,8 @@ class Registry:
         self._replaced: dict[MemberClient, asyncio.Task[None]] = {}
         """Members that are shutting down."""
         self._queues: dict[str, tuple[QueueRecord, float]] = {}
+        self._first_reads = SingleFlight[QueueRecord]()
+        self._refresh_waits = SingleFlight[None]()
         self._sweeper = CacheSweeper(self._drop_if_deleted, self.resources.router.in_background)
         self._routes = ShardRoutes(self.home, self.outside)
         self._cursors: dict[str, ChangeCursor] = {}
@@ -343,7 +347,9 @@ class Registry:
             await self._keep_fresh(name, _CHANGES + self._routes.owner(name), self._poll)
         if not self._follows(name):  # Also if that poll has found the changes incomplete.
             await self._keep_fresh(name, name, self._refresh)
-        return self._queues[name][0] if name in self._queues else await self.fetch(name)
+        if name in self._queues:
+            return self._queues[name][0]
+        return await self._first_reads.run(name, partial(self.fetch, name), seconds=self.timeout)
 
     def _follows(self, name: str) -> bool:
         cursor = self._cursors.get(self._routes.owner(name))
@@ -362,9 +368,11 @@ class Registry:
                 self._refreshing[key] = asyncio.create_task(refresh(name, key)), self.now()
             task, begun = self._refreshing[key]
             if age > STALE_SECONDS and (left := begun + REFRESH_SECONDS - self.now()) > 0:
+                # A cancelled `shield` searches the callbacks of all waiters, so they share one.
+                wait = partial(asyncio.shield, task)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(left):
-                        await asyncio.shield(task)
+                        await self._refresh_waits.run(task, wait, seconds=left)
 
     async def _refresh(self, name: str, key: str) -> None:
         try:

@@ -42,6 +42,7 @@ from raftq.federation.copying.publish_options import OptionHistory, PublishOptio
 from raftq.federation.copying.rejoining import rejoined
 from raftq.federation.member import ClusterClient, log
 from raftq.limits import DELAY_MICROS_MAX
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 Side = tuple[ClusterClient, QueueInfo]
@@ -96,12 +97,18 @@ class RepublishingCopy:
     def producer(self) -> int:
         return self._writer.producer
 
-    async def open(self, skip_to: int = 0) -> Self:
+    async def open(self, first: "RepublishingCopy | None" = None) -> Self:
+        """Fence an earlier copier, unless `first`, the copy of partition 0, has been fenced itself."""
+        deciding = None if first is None else first._writer  # noqa: SLF001
         self._writer = await self._target.writer(
-            self.target_queue, self.partition, self._name, min_sequence=skip_to
+            self.target_queue, self.partition, self._name, first=deciding
         )
         self.position = self._writer.first_sequence
         return self
+
+    async def start_at(self, offset: int) -> None:
+        """Leave out the offsets below this one. Opening anew for that would fence a newer copier."""
+        self.position = await self._writer.skip_to(offset)
 
     async def spool_rest(self) -> None:
         """Fetch all up to the source's current end. The next `copy` copies exactly that, whatever its `stop`."""
@@ -112,7 +119,7 @@ class RepublishingCopy:
     async def copy(self, start: int, stop: int) -> None:
         """Copy these offsets, except those below `position`. Raises: OffsetOutOfRange for a gap."""
         if self.position < start < stop:
-            await self.open(start)
+            await self.start_at(start)
         if max(start, self.position) >= stop:
             return
         stretches = self._spooled or self._source.stretches(
@@ -363,3 +370,13 @@ def _mark_duplicates(columns: Columns, first: int, offsets: set[int]) -> Columns
     ids = columns.dedup_hashes or [None] * len(columns.bodies)
     marked = [ALWAYS_REPEATED if at in offsets else each for at, each in enumerate(ids, first)]
     return columns._replace(dedup_hashes=marked)
+
+
+async def open_copies(copies: Sequence[RepublishingCopy]) -> None:
+    """Open the copies of all partitions. Partition 0 decides between two copiers, or both would be fenced.
+
+    Raises: ProducerFenced if the other has won; RaftqError.
+    """
+    first, *others = copies
+    await first.open()
+    await together(copy.open(first) for copy in others)

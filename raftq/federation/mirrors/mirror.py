@@ -24,7 +24,7 @@ from raftq.errors import (
 )
 from raftq.federation.copying.cancellations import has_delayed
 from raftq.federation.copying.origin import origin
-from raftq.federation.copying.partition import RepublishingCopy
+from raftq.federation.copying.partition import RepublishingCopy, open_copies
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.member import ClusterClient, log
 from raftq.federation.mirrors.first_pass import FirstPass
@@ -342,24 +342,28 @@ class Mirror:
         producer = await producer_name(source, queue)
         is_log = queue.config.get("retain") == "log"
 
-        async def open_one(partition: int) -> RepublishingCopy:
+        def new_copy(partition: int) -> RepublishingCopy:
             counter = self._counter(partition, is_log=is_log)
             copy = RepublishingCopy((source, queue), (target, other), partition, producer, counter)
             copy.on_gap = partial(self._on_gap, first_pass, partition)
             copy.on_skipped = partial(self._note_stored, partition)
             # An old source has subscriptions in place of a hold.
             copy.duplicates.holds = hold.subscriptions.names
-            if (await copy.open()).position:
-                return copy
+            return copy
+
+        async def find_position(copy: RepublishingCopy) -> None:
+            partition = copy.partition
             if end := present[partition].stop:
-                return await copy.open(await self._recover(copy, other, end))
+                await copy.start_at(await self._recover(copy, other, end))
+                return
             holds = (await partition_state(source, queue.name, partition)).get("holds") or ()
             # A hold at offset 0 means that the mirror ran before there was any message.
             if not any(hold == name and not offset for hold, offset, _ in holds):
                 self._starting.add(partition)
-            return copy
 
-        copies = await together(map(open_one, range(len(queue.groups))))
+        copies = list(map(new_copy, range(len(queue.groups))))
+        await open_copies(copies)
+        await together(find_position(copy) for copy in copies if not copy.position)
         if await self._closes_loop(lineage):
             raise self._loop()
         bounds = await source.bounds(queue)
@@ -369,7 +373,7 @@ class Mirror:
             await first_pass.begin(self._starting & {at for at, b in enumerate(bounds) if b.stop})
         for copy, stored in zip(copies, bounds, strict=True):
             if copy.partition in self._starting and copy.position < stored.start:
-                await copy.open(stored.start)
+                await copy.start_at(stored.start)
         self._stored = {copy.partition: copy.position for copy in copies}
         self._opened = queue, other
         return _MirrorSession(queue, other, copies, hold, lineage, first_pass)

@@ -31,7 +31,7 @@ from raftq.errors import (
 from raftq.federation.clusters.registry import STALE_SECONDS, Registry
 from raftq.federation.clusters.tenancy import copy_quota, create_part
 from raftq.federation.copying.cancellations import has_delayed
-from raftq.federation.copying.partition import RepublishingCopy
+from raftq.federation.copying.partition import RepublishingCopy, open_copies
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import MemberClient
 from raftq.federation.subscriptions import check_unfiltered
@@ -197,10 +197,11 @@ class RepublishingMove:
             await target.current_queue(name),
             f"move/{await source.cluster_id()}/{old.id}",
         )
-        copies = await together(
-            RepublishingCopy((source, old), (target, new), partition, producer, self._count).open()
+        copies = [
+            RepublishingCopy((source, old), (target, new), partition, producer, self._count)
             for partition in range(len(old.groups))
-        )
+        ]
+        await open_copies(copies)
         bounds_of_source = await source.bounds(old)
         await together(
             self._copy_partition(old, each, bounds_of_source[each.partition].start)
