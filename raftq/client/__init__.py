@@ -9,6 +9,7 @@
 - `sharing`: concurrent calls share a request. `single_flight`: they share a lookup or an opening.
 - `variables`: sets a context variable for a block.
 - `message`, `options`, `results`: received messages, arguments and administrative results.
+- `losses`, `loss_scope`: whether a received message is lost, and cancelling its handler then.
 - `encryption`, `tracing`, `ledger`, `hybrid_clock`: optional features and message timestamps.
 - `partitions`: batch-level access for connectors. `ports`: the clock, network and randomness.
 - `compat/`: what serves only earlier releases. `scaling`: the public path of `ClusterAdmin`.

@@ -14,6 +14,7 @@ Rules:
 
 from bisect import bisect_right
 from collections.abc import Callable, Container, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from itertools import repeat
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypedDict, TypeVar, Unpack
@@ -23,8 +24,10 @@ import msgspec
 from raftq.batch import Batch, HeaderValue, SinglesRun, decode_headers, read_singles, verify
 from raftq.client import tracing
 from raftq.client.hybrid_clock import HybridClock
+from raftq.client.loss_scope import LossScope
+from raftq.client.losses import DeliveryOwner, DeliveryState
 from raftq.client.ports import SECOND_US
-from raftq.errors import ProtocolError
+from raftq.errors import ProtocolError, StaleReceipt
 from raftq.ids import GroupId, Micros, Offset, Partition, QueueId, SessionId
 from raftq.text.parsing import Duration
 from raftq.wire.reading import BatchFields, fields_of
@@ -110,6 +113,7 @@ class BatchSource:
         "received_us",
         "settler",
         "start",
+        "state",
         "stop",
         "suspicion",
         "target",
@@ -142,9 +146,18 @@ class BatchSource:
         """Above 0 if an earlier consumer crashed or hung while these messages were in flight to it."""
         self.received_us = 0
         """When its delivery arrived, by this machine's wall clock."""
+        self.state: DeliveryState | None = None
+        """None if the messages were read and not received, and so cannot be lost."""
         self._keys: list[bytes | None] | None = None
         self._headers: list[dict[str, HeaderValue]] | None = None
         self._times: Sequence[int] | None = None
+
+    def receipt(self, offset: int) -> DeliveryReceipt:
+        target = self.target
+        return DeliveryReceipt(
+            target.queue, target.subscription, target.group, target.session,
+            self.partition, self.delivery, Offset(offset),
+        )  # fmt: skip
 
     def bodies(self) -> list[bytes]:
         return self.batch.bodies(self.start - self.base_offset, self.stop - self.base_offset)
@@ -197,6 +210,7 @@ class SinglesSource(BatchSource):
         self.failures = delivery_count and delivery_count - 1
         self.start, self.stop, self.suspicion = start, stop, 0
         self.received_us = 0
+        self.state = None
         self.duplicates = ()
         self._decoded: dict[Offset, dict[str, HeaderValue]] = {}
 
@@ -271,12 +285,7 @@ class BaseMessage(msgspec.Struct, eq=False, gc=False):
     @property
     def receipt(self) -> DeliveryReceipt:
         """Identifies this delivery of the message."""
-        source = self.source
-        target = source.target
-        return DeliveryReceipt(
-            target.queue, target.subscription, target.group, target.session,
-            source.partition, source.delivery, self.offset,
-        )  # fmt: skip
+        return self.source.receipt(self.offset)
 
     def __repr__(self) -> str:
         return (
@@ -286,6 +295,35 @@ class BaseMessage(msgspec.Struct, eq=False, gc=False):
 
 class Message(BaseMessage):
     """A received message: its `body`, and its `offset` within the partition."""
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether another consumer may have the message by now. Once true, it stays true.
+
+        It becomes true when the client learns that the delivery has ended, or when no extension was
+        confirmed for a visibility timeout. A message that was settled in time, or came from a reader,
+        is never lost.
+        """
+        state = self.source.state
+        return state is not None and bool(state.loss(self.offset))
+
+    def cancel_if_lost(self) -> AbstractAsyncContextManager[None]:
+        """Cancel a block once `is_lost` is true: `async with message.cancel_if_lost():`.
+
+        It does not extend the visibility timeout; a consumer does.
+
+        Raises:
+            StaleReceipt: The message was lost before the block ended.
+        """
+        state = self.source.state
+        return nullcontext() if state is None else LossScope(state, self.offset, self._loss_error)
+
+    def _loss_error(self, reason: str) -> StaleReceipt:
+        return StaleReceipt(
+            f"message {self.partition}/{self.offset} of {self.queue!r} was lost: {reason}; "
+            "another consumer may have it",
+            failed=(self.receipt,),
+        )
 
     def ack(self) -> Coroutine[Any, Any, None]:
         """Acknowledge the message, so that it is not delivered again.
@@ -359,16 +397,21 @@ def delivered_messages(
     kind: type[AnyMessage],
     times: HybridClock,
     unread: dict[str, list[SettleItem]],
+    *,
+    owner: DeliveryOwner | None = None,
+    visibility_us: int = 0,
 ) -> list[AnyMessage]:
     """Return the messages of a DELIVERED frame, in the order of its ranges.
 
     Unreadable runs are added to `unread` under the reason, which is "" if the batch is missing.
+    With an `owner`, the messages are lost after `visibility_us` unless they are extended.
 
     Raises: Corrupted, ProtocolError, UnsupportedVersion, NotInstalled.
     """
     opened = _open(fields_of(reply.batches), target.queue_id, times)
     found: list[AnyMessage] = []
     received_us = times.wall()
+    deadline_us = 0 if owner is None else owner.now() + visibility_us
     source: BatchSource
     for partition, delivery, _, ranges, suspicions, failures in reply.deliveries:
         runs = opened.get(partition, [])
@@ -395,6 +438,8 @@ def delivered_messages(
                     continue
                 source.suspicion = suspicions[number] if suspicions else 0
                 source.received_us = received_us
+                if owner is not None:
+                    source.state = DeliveryState(owner, at, until, deadline_us)
                 if failures:
                     source.failures = failures[number]
                 found += map(kind, bodies, range(at, until), repeat(source))

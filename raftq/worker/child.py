@@ -79,6 +79,7 @@ class _CopiedSource(BatchSource):
         self.start = self.base_offset = copy.offset
         self.stop = Offset(copy.offset + 1)
         self.suspicion = 0
+        self.state = None
 
     def key(self, offset: Offset) -> bytes | None:  # noqa: ARG002
         return self._copy.key

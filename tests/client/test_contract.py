@@ -44,7 +44,7 @@ INTERNAL = {
     *("start", "drain", "log_failures", "send_encoded", "send_columns", "split", "place"),
 }
 """Calls between the parts of the library."""
-ASYNC_ONLY = {"open"}
+ASYNC_ONLY = {"open", "cancel_if_lost"}
 ONE_CLUSTER_ONLY = {
     *("transaction", "reader", "cursors", "drop_cursor", "why", "queue_stats"),
     *("cluster", "replace_node", "largest_keys", "partition_of", "message_status"),

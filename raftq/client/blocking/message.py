@@ -35,6 +35,15 @@ def watching_settlement(message: BaseMessage) -> ContextAssignment[Settlement]:
 class BlockingMessage(BaseMessage):
     """A message from a blocking `Client`. Its fields are those of `Message`."""
 
+    @property
+    def is_lost(self) -> bool:
+        """Whether another consumer may have the message by now; see `Message.is_lost`.
+
+        Blocking code cannot be cancelled, so check this between the steps of long work.
+        """
+        state = self.source.state
+        return state is not None and bool(state.loss(self.offset))
+
     @documented_by(Message.ack)
     def ack(self) -> None:
         own = self.source.settler

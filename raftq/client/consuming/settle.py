@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final, NamedTuple, Unpack
 
+from raftq.client.consuming.confirmations import SettleAttempt, record_extension
 from raftq.client.message import (
     BaseMessage,
     BatchSource,
@@ -230,7 +231,8 @@ class Settling:
         done = list(_checked(messages))
         ranges = ranges_of(done)
         try:
-            await self.settle(by_target(ranges), ACK)
+            with SettleAttempt(self._own(ranges)):
+                await self.settle(by_target(ranges), ACK)
         finally:
             self._notify(done, ranges)
 
@@ -248,14 +250,15 @@ class Settling:
         failed = list(_checked(messages))
         ranges = ranges_of(failed)
         try:
-            await self.settle(
-                by_batch(ranges),
-                NACK,
-                time_us=delay_us,
-                count=count,
-                reason=sendable(reason),
-                reject=reject,
-            )
+            with SettleAttempt(self._own(ranges)):
+                await self.settle(
+                    by_batch(ranges),
+                    NACK,
+                    time_us=delay_us,
+                    count=count,
+                    reason=sendable(reason),
+                    reject=reject,
+                )
         finally:
             # Whatever the outcome: if the nack failed, the visibility timeout requeues them.
             self._notify(failed, ranges)
@@ -265,10 +268,17 @@ class Settling:
 
         Another client's messages were not settled, so their consumer must go on tracking them.
         """
-        own = [each for each in ranges if self._owns(each.source.target)]
+        own = self._own(ranges)
         if len(own) < len(ranges):
             messages = [each for each in messages if self._owns(each.source.target)]
         notify_settled(messages, own)
+
+    def committing(self, acked: Iterable[BaseMessage]) -> SettleAttempt:
+        """Return the block in which a transaction commits these acks."""
+        return SettleAttempt(self._own(ranges_of(acked)), is_atomic=True)
+
+    def _own(self, ranges: Iterable[SourceRange]) -> list[SourceRange]:
+        return [each for each in ranges if self._owns(each.source.target)]
 
     def _owns(self, target: Target) -> bool:
         return self._sessions.owns(target.group, target.session)
@@ -277,7 +287,26 @@ class Settling:
         time_us = duration_us(seconds, "seconds", high_us=VISIBILITY_MICROS_MAX)
         if not time_us:
             raise InvalidArgument("seconds must be above 0; to requeue messages, nack them")
-        await self.settle(runs_of(messages), EXTEND, time_us=time_us)
+        ranges = ranges_of(messages)
+        await self.extend_ranges(by_target(ranges), self._own(ranges), time_us)
+
+    async def extend_ranges(
+        self,
+        runs: RangesByTarget,
+        tracked: Sequence[SourceRange],
+        time_us: int,
+        *,
+        seconds: float | None = None,
+    ) -> None:
+        """Extend the runs, and record the result for those that are `tracked`. Raises as `settle` does."""
+        # Counted from the response, the deadline could be later than the group's.
+        deadline_us = self.clock.monotonic() + time_us
+        try:
+            await self.settle(runs, EXTEND, time_us=time_us, seconds=seconds)
+        except RaftqError as error:
+            record_extension(tracked, deadline_us, error)
+            raise
+        record_extension(tracked, deadline_us)
 
     async def settle(
         self,

@@ -1,0 +1,110 @@
+"""Records whether a client still has the messages that were delivered to it, for `Message.is_lost`.
+
+Rules:
+
+1. A message is lost when a group says so, when its session ends, or when its deadline has passed. The
+   deadline is compared with the clock on demand, so a blocked event loop cannot hide a loss.
+2. A loss is final once it is recorded, because the application may have abandoned its work. A deadline that
+   has passed unnoticed can still be extended: the group's confirmation proves that nobody else had the message.
+3. Only its own ack or nack can show that a message was lost while that was in flight. An extension is also
+   stale if it arrives just after a successful ack.
+4. Handlers on other threads may call `loss`, `watch` and `unwatch`.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+ENDED: Final = "the delivery has ended"
+UNCONFIRMED: Final = "no extension was confirmed within the visibility timeout"
+
+UNSETTLED: Final = 0b00
+SETTLING: Final = 0b01
+SETTLED: Final = 0b11
+"""It includes the bit of `SETTLING`, so that a second ack changes nothing."""
+
+_BEGIN_SETTLING: Final = bytes.maketrans(bytes([UNSETTLED]), bytes([SETTLING]))
+_SETTLED_BYTE: Final = bytes([SETTLED])
+
+Watcher = Callable[[], object]
+"""Called, on any thread, when a message may have been lost or its deadline has changed."""
+
+
+class DeliveryOwner:
+    """What all deliveries to one session share. `now` reads the monotonic clock in microseconds."""
+
+    def __init__(self, now: Callable[[], int]) -> None:
+        self.now = now
+        self.end_reason = ""
+        self.watchers: dict[tuple[DeliveryState, int], dict[Watcher, None]] = {}
+        """By delivery and offset."""
+
+    def end(self, reason: str) -> None:
+        """Lose all unsettled messages."""
+        self.end_reason = reason
+        for state, offset in list(self.watchers):
+            state.notify(offset, offset + 1)
+
+
+class DeliveryState:
+    """The deadline of the offsets [start, stop) of one delivery, and which are settled or lost."""
+
+    __slots__ = ("deadline_us", "losses", "owner", "stages", "start")
+
+    def __init__(self, owner: DeliveryOwner, start: int, stop: int, deadline_us: int) -> None:
+        self.owner = owner
+        self.start = start
+        self.deadline_us = deadline_us
+        self.stages = bytearray(stop - start)
+        """`UNSETTLED`, `SETTLING` or `SETTLED` for each message."""
+        self.losses: dict[int, str] = {}
+        """The reason for each lost offset."""
+
+    def stage(self, offset: int) -> int:
+        return self.stages[offset - self.start]
+
+    def loss(self, offset: int) -> str:
+        """Return why the message is lost, or "". Only the application may ask (rule 2)."""
+        if self.owner.end_reason:
+            self.lose(offset, self.owner.end_reason)
+        elif self.owner.now() >= self.deadline_us:
+            self.lose(offset, UNCONFIRMED)
+        return self.losses.get(offset, "")
+
+    def lose(self, offset: int, reason: str) -> None:
+        """Record a loss, unless the message is settled or being settled (rule 3)."""
+        if self.stage(offset) == UNSETTLED and offset not in self.losses:
+            self.losses[offset] = reason
+            self.notify(offset, offset + 1)
+
+    def extend(self, start: int, stop: int, deadline_us: int) -> None:
+        """Record a confirmed extension of these offsets. The group applies it to the whole delivery."""
+        self.deadline_us = max(self.deadline_us, deadline_us)
+        self.notify(start, stop)
+
+    def begin_settling(self, start: int, stop: int) -> None:
+        positions = slice(start - self.start, stop - self.start)
+        self.stages[positions] = self.stages[positions].translate(_BEGIN_SETTLING)
+
+    def finish_settling(self, start: int, stop: int) -> None:
+        self.stages[start - self.start : stop - self.start] = _SETTLED_BYTE * (stop - start)
+
+    def fail_settling(self, offset: int) -> None:
+        """Let the deadline apply again, unless another call has settled the message."""
+        if self.stage(offset) == SETTLING:
+            self.stages[offset - self.start] = UNSETTLED
+            self.notify(offset, offset + 1)
+
+    def watch(self, offset: int, watcher: Watcher) -> None:
+        self.owner.watchers.setdefault((self, offset), {})[watcher] = None
+
+    def unwatch(self, offset: int, watcher: Watcher) -> None:
+        watchers = self.owner.watchers.get((self, offset), {})
+        watchers.pop(watcher, None)
+        if not watchers:
+            self.owner.watchers.pop((self, offset), None)
+
+    def notify(self, start: int, stop: int) -> None:
+        if watchers := self.owner.watchers:
+            for offset in range(start, stop):
+                for watcher in list(watchers.get((self, offset), ())):
+                    watcher()
