@@ -48,7 +48,7 @@ class DeliveryOwner:
 class DeliveryState:
     """The deadline of the offsets [start, stop) of one delivery, and which are settled or lost."""
 
-    __slots__ = ("deadline_us", "losses", "owner", "stages", "start")
+    __slots__ = ("deadline_us", "losses", "owner", "stages", "start", "was_logged")
 
     def __init__(self, owner: DeliveryOwner, start: int, stop: int, deadline_us: int) -> None:
         self.owner = owner
@@ -58,6 +58,8 @@ class DeliveryState:
         """`UNSETTLED`, `SETTLING` or `SETTLED` for each message."""
         self.losses: dict[int, str] = {}
         """The reason for each lost offset."""
+        self.was_logged = False
+        """Whether a warning has named a loss since the last confirmed extension."""
 
     def stage(self, offset: int) -> int:
         return self.stages[offset - self.start]
@@ -79,6 +81,7 @@ class DeliveryState:
     def extend(self, start: int, stop: int, deadline_us: int) -> None:
         """Record a confirmed extension of these offsets. The group applies it to the whole delivery."""
         self.deadline_us = max(self.deadline_us, deadline_us)
+        self.was_logged = False
         self.notify(start, stop)
 
     def begin_settling(self, start: int, stop: int) -> None:

@@ -14,6 +14,7 @@ from typing import Any, Final, Generic, Self
 from raftq.client import tracing
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.scheduler import share_readers
+from raftq.client.consuming.settle import settle_error
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
@@ -22,7 +23,7 @@ from raftq.federation.message import AnyFederated
 from raftq.federation.receiving import race, rotated
 from raftq.federation.subscriptions import PartSubscriptions
 from raftq.placement.federation import Layout
-from raftq.task_groups import cancel_all
+from raftq.task_groups import cancel_all, together
 
 _FOLLOW_SECONDS: Final = 0.2
 
@@ -53,6 +54,8 @@ class FederatedConsumer(Generic[AnyFederated]):
         self._following: asyncio.Task[None] | None = None
         self._turn = 0
         self._readers = 0
+        self._closing = asyncio.Lock()
+        """A second close waits for the first, which may still be sending acks."""
         self.is_closed = False
 
     @property
@@ -75,8 +78,9 @@ class FederatedConsumer(Generic[AnyFederated]):
     async def open(self) -> Self:
         """Start fetching; entering the block does this. Raises: QueueNotFound."""
         await self._registry.lookup(self._queue)
-        self._registry.resources.consumers.add(self)
-        self._following = asyncio.create_task(self._follow())
+        if self._following is None and not self.is_closed:
+            self._registry.resources.consumers.add(self)
+            self._following = asyncio.create_task(self._follow())
         return self
 
     async def __aenter__(self) -> Self:
@@ -89,6 +93,10 @@ class FederatedConsumer(Generic[AnyFederated]):
         trace: TracebackType | None,
     ) -> None:
         self.is_closed = True
+        async with self._closing:
+            await self._shut_down(error)
+
+    async def _shut_down(self, error: BaseException | None) -> None:
         if self._following is not None:
             await cancel_all([self._following])
         while self._taken and not self._options.get("auto_ack"):
@@ -112,12 +120,22 @@ class FederatedConsumer(Generic[AnyFederated]):
     async def flush(self) -> None:
         """Wait until all acks so far are committed on the clusters that are available.
 
-        Raises: StaleReceipt.
+        Raises: StaleReceipt, whose `failed` lists the late acks of all clusters.
         """
         self._registry.resources.router.check_loop()
-        for consumer, member in [*self._former.items(), *((c, m) for m, c in self._active)]:
-            with suppress(ConnectionFailed, QueueNotFound):
-                await member.run(consumer.flush())
+        errors: list[RaftqError] = []
+
+        async def flush_part(member: MemberClient, consumer: Consumer[AnyFederated]) -> None:
+            try:
+                with suppress(ConnectionFailed, QueueNotFound):
+                    await member.run(consumer.flush())
+            except RaftqError as error:
+                errors.append(error)
+
+        former = [(member, consumer) for consumer, member in self._former.items()]
+        await together(flush_part(*part) for part in former + self._active)
+        if errors:
+            raise settle_error(errors)
 
     async def _follow(self) -> None:
         """Keep one consumer open for each readable part, until this consumer closes or fails."""
@@ -244,7 +262,7 @@ class FederatedConsumer(Generic[AnyFederated]):
                 if tracing.is_enabled:  # Otherwise the member's consumer traces it.
                     tracing.received(message)
                 return message
-            if self._following is None:
+            if self._following is None and not self.is_closed:
                 raise InvalidArgument("enter the consumer first: `async with client.consumer(...)`")
             if self._error is not None:
                 raise self._error

@@ -92,12 +92,16 @@ class PolledParts(FederatedConsumer[Any]):
         return found
 
     def _holding(self, message: BaseMessage) -> Iterator[tuple[MemberClient, Consumer[Any]]]:
-        """The part that has delivered the message, unless it is settled or lost."""
+        """The part that has delivered the message, as long as it extends it."""
         parts = [*self._parts.items(), *((member, each) for each, member in self._former.items())]
-        return (part for part in parts if part[1].is_unsettled(message))
+        return (
+            (member, consumer)
+            for member, consumer in parts
+            if consumer.has_unsettled() and consumer.feed.unacked.holds(message)
+        )
 
     def is_unsettled(self, message: BaseMessage) -> bool:
-        return any(self._holding(message))
+        return any(consumer.is_unsettled(message) for _, consumer in self._holding(message))
 
     async def start_suspect(self, suspect: BaseMessage) -> bool:
         """Record that a suspect is being handled: a message that was in flight at a consumer's crash or hang."""

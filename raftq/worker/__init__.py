@@ -29,6 +29,7 @@ Aborts and progress:
     monitoring   on the client's thread: stops and cancels aborted jobs
     progress     paces the writes of one attempt's reports
     relay        the control of a job in a handler process
+    loss_relay   tells a handler process that its message is lost
 
 Recurring messages:
 

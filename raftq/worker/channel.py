@@ -51,6 +51,11 @@ class Setup(NamedTuple):
         """Whether the worker responds to `AskProgress`. One from before an upgrade never would."""
         return bool(self.main.get("relays_control"))
 
+    @property
+    def relays_losses(self) -> bool:
+        """Whether the worker understands `TracksLosses`."""
+        return bool(self.main.get("relays_losses"))
+
 
 class HandlerLoaded(NamedTuple):
     """The process has imported the handler and run `on_start`, or says why it could not."""
@@ -93,6 +98,20 @@ class RunHandler(NamedTuple):
     job: int
     message: MessageCopy
     name: str = ""
+    status: "DeliveryStatus | None" = None
+    """Only for a process that has sent `TracksLosses`. One from after a rollback could not read it."""
+
+
+class TracksLosses(NamedTuple):
+    """The process understands `DeliveryStatus`."""
+
+
+class DeliveryStatus(NamedTuple):
+    """The deadline of the job's message by the machine's monotonic clock, and why it is lost, if it is."""
+
+    job: int
+    deadline_us: int
+    loss: str
 
 
 class Started(NamedTuple):
@@ -208,8 +227,8 @@ class Exit(NamedTuple):
 def encode(item: object) -> bytes:
     """Frame one item. Per-job items become plain tuples, because pickle imports each class that it meets."""
     match item:
-        case RunHandler(job, copy, name):
-            item = "run", job, name, copy[:-1], tuple(copy.target)
+        case RunHandler(job, copy, name, status):
+            item = "run", job, name, copy[:-1], tuple(copy.target), *(status or ())
         case Done(job, reason, memory, None):
             item = "done", job, reason, memory
         case Done(job, reason, memory, JobReport(is_rejected, retry_delay, details)):
@@ -230,8 +249,9 @@ def _decode(data: bytes | bytearray) -> Any:
     item = pickle.loads(data)  # noqa: S301 - a private socket.
     if type(item) is tuple:
         match item:
-            case "run", job, name, fields, target:
-                return RunHandler(job, MessageCopy._make((*fields, Target._make(target))), name)
+            case "run", job, name, fields, target, *status:
+                copy = MessageCopy._make((*fields, Target._make(target)))
+                return RunHandler(job, copy, name, DeliveryStatus(*status) if status else None)
             case "done", job, reason, memory, *report:
                 return Done(job, reason, memory, JobReport(*report) if report else None)
             case "failed", job, location:

@@ -23,6 +23,7 @@ from typing import Any, Final, Unpack
 from raftq.client import tracing
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.message import BlockingMessage, BridgedSettler
+from raftq.client.consuming.confirmations import SettleAttempt
 from raftq.client.message import BaseMessage, BatchSource, Message, NackOptions, Settler
 from raftq.env.process import never_finalize, resident_bytes
 from raftq.env.service_output import buffer_output, drain_output, dropped_lines
@@ -41,6 +42,7 @@ from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import JobOptions, JobReport, allows_async_middleware, flush
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
 from raftq.worker.logs import escape, log_to_stderr, logs_json
+from raftq.worker.loss_relay import StatusReceiver
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, uninterrupted
 from raftq.worker.relay import RelayedControl
 from raftq.worker.soft_limits import before_expiry
@@ -129,11 +131,13 @@ class _RemoteSettler:
         for message in messages:
             source, number = message.source, next(self._numbers)
             assert isinstance(source, _CopiedSource)
-            self._worker.send(channel.SettleCall(source.job, number, method, arguments))
-            response = self._requests[number] = self._loop.create_future()
-            if error := await response:
-                raise error
-            source.is_settled |= method != "settle_extend"
+            settles = method != "settle_extend"
+            with SettleAttempt([(source, source.start, source.stop)]) if settles else nullcontext():
+                self._worker.send(channel.SettleCall(source.job, number, method, arguments))
+                response = self._requests[number] = self._loop.create_future()
+                if error := await response:
+                    raise error
+            source.is_settled |= settles
 
     def respond(self, response: channel.SettleReply) -> None:
         future = self._requests.pop(response.request, None)
@@ -159,6 +163,8 @@ class _HandlerServer:
         self._reports_memory = setup.limits.memory is not None
         self._relays_control = setup.relays_control
         """Whether jobs' aborts and progress are relayed from and to the worker."""
+        self._relays_losses = setup.relays_losses
+        self._statuses = StatusReceiver()
         self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
         self.requests = channel.ProcessChannel(self._receive)
@@ -204,6 +210,8 @@ class _HandlerServer:
         _send_from_thread(self._worker, self._loop, channel.SoftLimitExpired(subprocesses))
 
     async def serve(self) -> None:
+        if self._relays_losses:
+            self._worker.send(channel.TracksLosses())
         self._worker.send(channel.HandlerLoaded())
         await self.requests.ended.wait()
         kill_session(os.getpid())  # The worker is gone.
@@ -221,6 +229,8 @@ class _HandlerServer:
                 self._worker.send(channel.Started(number))
                 # uvloop writes at the end of this iteration, and the handler may crash at once.
                 self._loop.call_soon(self._start, number, self._accept(item))
+            case channel.DeliveryStatus():
+                self._statuses.update(item)
             case channel.SettleReply():
                 self._remote.respond(item)
             case channel.PreviousProgress(number) if control := self._controls.get(number):
@@ -247,6 +257,8 @@ class _HandlerServer:
 
     def _accept(self, request: channel.RunHandler) -> DispatchedJob:
         message = self._running[request.job] = self._message(request.job, request.message)
+        if request.status is not None:
+            message.source.state = self._statuses.begin(request.status, message.offset)
         job = DispatchedJob(message, None, _is_unsettled, options=JobOptions(request.name))
         if self._relays_control:
             control = RelayedControl(request.job, self._worker.send, self._loop)
@@ -265,6 +277,8 @@ class _HandlerServer:
             control.close()
         if job.location:
             self._worker.send(channel.FailedAt(number, job.location))
+        if lost := self._statuses.end(number):
+            self._worker.send(lost)
         report = job.report
         message = self._running.pop(number)
         memory = resident_bytes() if self._reports_memory else 0

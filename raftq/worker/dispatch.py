@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol, runtime_checkable
 
 from raftq.backoff import Backoff
 from raftq.client import tracing
+from raftq.client.consuming.confirmations import record_losses
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.scheduler import MessageScheduler
 from raftq.client.consuming.settle import check_nack
@@ -700,6 +701,8 @@ class JobDispatcher:
             if job.supervised is not None and not _dead_reason(consumer, job, report):
                 error = _stored_error(job, error)
                 _log_retry(consumer, job, reason, delay)
+            # A thread that has exceeded its time limit may still be working on it.
+            record_losses([message], "the worker has nacked it")
             await consumer.settle_nack(
                 [message], delay=delay, reason=error, count=True, reject=is_rejected
             )

@@ -25,6 +25,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from raftq.backoff import Backoff
+from raftq.client.consuming.confirmations import record_losses
 from raftq.client.consuming.scheduler import must_run_alone
 from raftq.client.message import BaseMessage
 from raftq.env.service_output import count_dropped_by_child
@@ -37,6 +38,7 @@ from raftq.worker.failures import log_loss
 from raftq.worker.handlers import CANCEL_SECONDS
 from raftq.worker.jobs import ProcessDied
 from raftq.worker.logs import FIELDS, escape, log
+from raftq.worker.loss_relay import StatusSender
 from raftq.worker.monitoring import ABORTED
 from raftq.worker.process import HandlerProcess, describe_exit
 from raftq.worker.watchdog import ProcessWatchdog
@@ -89,6 +91,14 @@ class _HandlerCall:
     resumes_from: Report | None = None
     """The progress that the job had reported when its last process died."""
     timer: asyncio.TimerHandle | None = None
+    status_sender: StatusSender | None = None
+
+    def end_run(self) -> None:
+        """Stop what serves its run in one process."""
+        if self.timer is not None:
+            self.timer.cancel()
+        if self.status_sender is not None:
+            self.status_sender.close()
 
 
 @dataclass(eq=False, slots=True)
@@ -108,6 +118,7 @@ class _ChildState:
     is_killed: bool = False
     """The worker has killed it, so its death says nothing about a message that is not overdue."""
     is_responsive: bool = False
+    tracks_losses: bool = False
     replace: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -280,8 +291,13 @@ class ProcessPool:
     def _send(self, child: _ChildState, number: int) -> None:
         call = child.calls[number]
         call.started_ns = time.time_ns()
-        copy = channel.MessageCopy.of(call.job.message)
-        child.process.send(channel.RunHandler(number, copy, call.job.options.name))
+        message = call.job.message
+        status = None
+        if child.tracks_losses and (state := message.source.state) is not None:
+            call.status_sender = StatusSender(number, state, message.offset, child.process.send)
+            status = call.status_sender.status()
+        copy = channel.MessageCopy.of(message)
+        child.process.send(channel.RunHandler(number, copy, call.job.options.name, status))
         if call.job.time_limit is not None:
             call.timer = self._loop.call_later(call.job.time_limit, self._overdue, child, number)
 
@@ -329,6 +345,10 @@ class ProcessPool:
                     self._all_ready.set()
             case channel.HandlerLoaded(error):
                 child.start_error = error
+            case channel.TracksLosses():
+                child.tracks_losses = True
+            case channel.DeliveryStatus(number, _, loss):
+                record_losses([child.calls[number].job.message], loss)
             case channel.DroppedLines(lines):
                 count_dropped_by_child(lines)
             case channel.Retire():  # It got a stop signal.
@@ -340,8 +360,7 @@ class ProcessPool:
     def _done(self, child: _ChildState, number: int, reason: Outcome) -> None:
         call = child.calls.pop(number)
         child.finished_calls += reason != NOT_STARTED
-        if call.timer is not None:
-            call.timer.cancel()
+        call.end_run()
         if call.is_overdue and not child.is_killed:
             child.is_responsive = False
         if (call.is_overdue or call.may_leave_subprocesses) and not child.is_retiring:
@@ -490,8 +509,7 @@ class ProcessPool:
         reruns = []
         for call in child.calls.values():
             message = call.job.message
-            if call.timer is not None:
-                call.timer.cancel()
+            call.end_run()
             if call.outcome.done():
                 continue
             is_only = started == [call]

@@ -66,6 +66,7 @@ def setup_for(
             "use `raftq worker --processes`, and patch in the handler's module"
         )
     main: dict[str, Any] = {"sys_argv": sys.argv}
+    main["relays_losses"] = True
     main["relays_control"] = isinstance(handler, SupervisedHandler)
     module = sys.modules["__main__"]
     if not is_raftq_command:

@@ -16,8 +16,23 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from raftq.client.consuming.confirmations import (
+    SettleAttempt,
+    is_known_lost,
+    receipts_in,
+    warn_of_losses,
+)
 from raftq.client.consuming.reconnect import Reconnector
-from raftq.client.consuming.settle import RangesByTarget, Settling, runs_of, stale_error
+from raftq.client.consuming.settle import (
+    RangesByTarget,
+    Settling,
+    by_target,
+    error_about,
+    ranges_of,
+    settle_error,
+    stale_error,
+)
+from raftq.client.losses import SETTLING
 from raftq.client.message import BaseMessage, DeliveryReceipt
 from raftq.client.ports import SECOND_US
 from raftq.errors import RaftqError, StaleReceipt
@@ -37,6 +52,25 @@ REQUESTS_MAX: Final = 8
 STALE_KEPT_MAX: Final = 10_000
 
 
+class _StaleAcks:
+    """The latest acks that came after their deliveries had ended, until a flush reports them."""
+
+    def __init__(self) -> None:
+        self.receipts: deque[DeliveryReceipt] = deque(maxlen=STALE_KEPT_MAX)
+        self.is_in_doubt = False
+        """Whether one may be stale only because an earlier attempt was applied."""
+
+    def take_errors(self) -> list[RaftqError]:
+        if not self.receipts:
+            return []
+        error = stale_error(list(self.receipts))
+        if self.is_in_doubt:
+            error.outcome = "unknown"
+        self.receipts.clear()
+        self.is_in_doubt = False
+        return [error]
+
+
 class AckBuffer:
     """One consumer's buffered acks. `failed` is called with an error that stops them being sent."""
 
@@ -47,12 +81,14 @@ class AckBuffer:
         self._settling = settling
         self._failed = failed
         self._by_group: dict[GroupId, GroupAckBuffer] = {}
-        self._stale: deque[DeliveryReceipt] = deque(maxlen=STALE_KEPT_MAX)
-        """Acks that came after their delivery had ended, and have not been reported yet."""
+        self._stale = _StaleAcks()
 
     def note(self, message: BaseMessage) -> "GroupAckBuffer | None":
         """Buffer an ack. If its group's buffer is full, return it for the caller to `settle`."""
-        group = message.source.target.group
+        source = message.source
+        if (state := source.state) is not None:
+            state.stages[message.offset - state.start] |= SETTLING
+        group = source.target.group
         acks = self._by_group.get(group)
         if acks is None:
             acks = self._by_group[group] = GroupAckBuffer(
@@ -66,9 +102,36 @@ class AckBuffer:
     async def settle(self) -> None:
         """Send the buffered acks, and wait until all are committed.
 
-        Raises: RaftqError, after every group has been tried.
+        Raises: RaftqError, after every group has been tried. Its `failed` lists the unconfirmed acks.
         """
-        await finish_all(acks.settle() for acks in self._by_group.values())
+        errors: list[RaftqError] = []
+
+        async def settle_one(acks: GroupAckBuffer) -> None:
+            try:
+                await acks.settle()
+            except RaftqError as error:
+                errors.append(error)
+
+        await finish_all(map(settle_one, self._by_group.values()))
+        if errors:
+            whole = error_about(settle_error(errors), [each.receipt for each in self.unconfirmed()])
+            whole.outcome = "unknown"  # They stay buffered, and the next request may apply them.
+            raise whole
+
+    async def flush(self) -> None:
+        """As `settle`, but through an outage if the consumer reconnects. It reports stale acks too."""
+        errors: list[RaftqError] = []
+        try:
+            await self._reconnect.run(self.settle)
+        except RaftqError as error:
+            errors.append(error)
+        errors += self._stale.take_errors()
+        if errors:
+            raise settle_error(errors)
+
+    def unconfirmed(self) -> list[BaseMessage]:
+        """Return the messages whose acks are buffered or in flight."""
+        return [message for acks in self._by_group.values() for message in acks.unconfirmed()]
 
     async def settle_group(self, group: GroupId) -> None:
         """As `settle`, for one group."""
@@ -79,13 +142,6 @@ class AckBuffer:
         """Send the buffered acks without the usual pause: no more are expected soon."""
         for acks in self._by_group.values():
             acks.send_now()
-
-    def raise_stale(self) -> None:
-        """Raise StaleReceipt if acks have come too late since the last call."""
-        if self._stale:
-            stale = list(self._stale)
-            self._stale.clear()
-            raise stale_error(stale)
 
     async def close(self) -> None:
         """Cancel the timers and the requests in flight."""
@@ -100,7 +156,7 @@ class GroupAckBuffer:
         self,
         settling: Settling,
         failed: Callable[[RaftqError], None],
-        stale: deque[DeliveryReceipt],
+        stale: _StaleAcks,
         reconnect: Reconnector,
     ) -> None:
         self._reconnect = reconnect
@@ -111,6 +167,9 @@ class GroupAckBuffer:
         self.timer: asyncio.TimerHandle | None = None
         self._requests: list[asyncio.Task[None]] = []
         """The requests in flight, oldest first."""
+        self._sent: dict[asyncio.Task[None], list[BaseMessage]] = {}
+        self._in_doubt: set[DeliveryReceipt] = set()
+        """The unconfirmed acks that a failed request may have applied."""
         self._is_starting = False
         """Whether the newest request has yet to take the buffer."""
         self._is_due = False
@@ -118,6 +177,9 @@ class GroupAckBuffer:
         self._waiters = 0
         self._now = settling.clock.monotonic
         self._paused_until = 0
+
+    def unconfirmed(self) -> list[BaseMessage]:
+        return [message for acks in (*self._sent.values(), self.buffered) for message in acks]
 
     def send_soon(self) -> None:
         """Send the buffered acks after `PAUSE_SECONDS`."""
@@ -166,10 +228,9 @@ class GroupAckBuffer:
         acks, self.buffered = self.buffered, []
         self._is_starting = self._is_due = False
         own = self._requests[-1]
+        self._sent[own] = acks
         try:
-            await self._reconnect.run(partial(self._request, runs_of(acks)))
-        except StaleReceipt as error:
-            self._stale += receipts_in(error)
+            await self._reconnect.run(partial(self._attempt, acks))
         except BaseException as error:
             # Their outcome is unknown, so the next request includes them again.
             self.buffered = acks + self.buffered
@@ -179,8 +240,31 @@ class GroupAckBuffer:
             raise
         finally:
             self._requests.remove(own)
+            del self._sent[own]
         if self.timer is None or self._is_due:
             self._start()
+
+    async def _attempt(self, acks: list[BaseMessage]) -> None:
+        """Send the acks. After an error the list has only the unconfirmed ones, since others would be stale."""
+        ranges = ranges_of(acks)
+        try:
+            with SettleAttempt(ranges):
+                await self._request(by_target(ranges))
+        except StaleReceipt as error:
+            stale = receipts_in(error)
+            self._stale.receipts += stale
+            self._stale.is_in_doubt |= not self._in_doubt.isdisjoint(stale)
+            refused = set(stale) - self._in_doubt
+            late = [each for each in acks if each.receipt in refused and is_known_lost(each)]
+            warn_of_losses(late, "the ack came after the delivery had ended")
+        except RaftqError as error:
+            failed = set(receipts_in(error))
+            acks[:] = [message for message in acks if message.receipt in failed]
+            if error.outcome == "unknown":
+                self._in_doubt |= failed
+            raise
+        if self._in_doubt:
+            self._in_doubt -= {message.receipt for message in acks}
 
     def _request(self, runs: RangesByTarget) -> Awaitable[None]:
         if self._waiters or len(self._requests) >= REQUESTS_MAX:
@@ -192,8 +276,3 @@ class GroupAckBuffer:
         await cancel_all(self._requests)
         self._requests.clear()
         self._is_starting = False
-
-
-def receipts_in(error: StaleReceipt) -> list[DeliveryReceipt]:
-    """Return the receipts of the messages that could not be settled."""
-    return [each for each in error.failed if isinstance(each, DeliveryReceipt)]

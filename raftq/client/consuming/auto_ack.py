@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from raftq.client.consuming.acks import receipts_in
+from raftq.client.consuming.confirmations import receipts_in
 from raftq.client.consuming.feed import ConsumerFeed
 from raftq.client.message import AnyMessage, DeliveryReceipt
 from raftq.errors import StaleReceipt
@@ -41,11 +41,11 @@ async def acknowledge_ahead(
         some = [buffer.pending.popleft() for _ in range(min(count, len(buffer.pending)))]
         feed.unacked.end(some)
         buffer.acking = len(some)
-        stale: list[DeliveryReceipt] = []
+        stale: set[DeliveryReceipt] = set()
         try:
             await ack(some)
         except StaleReceipt as error:
-            stale = receipts_in(error)
+            stale = set(receipts_in(error))
         buffer.acked += [message for message in some if message.receipt not in stale]
         buffer.acking = 0
         done = now()

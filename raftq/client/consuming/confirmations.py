@@ -87,7 +87,11 @@ def is_known_lost(message: BaseMessage) -> bool:
 
 
 def warn_of_losses(messages: Sequence[BaseMessage], reason: str) -> None:
-    """Log one line for all these messages of one queue, if there are any."""
+    """Log one line for these messages of one queue, except for deliveries that have had theirs."""
+    messages = [each for each in messages if each.source.state and not each.source.state.was_logged]
+    for message in messages:
+        assert message.source.state is not None
+        message.source.state.was_logged = True
     if messages:
         first = messages[0]
         log.warning(

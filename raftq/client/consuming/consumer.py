@@ -32,6 +32,7 @@ from typing import Any, Final, Generic, Self, Unpack
 from raftq.client import tracing
 from raftq.client.consuming.acks import AckBuffer
 from raftq.client.consuming.auto_ack import acknowledge_ahead
+from raftq.client.consuming.confirmations import is_known_lost, record_losses, warn_of_losses
 from raftq.client.consuming.feed import TICK_US, ConsumerFeed, FeedRole
 from raftq.client.consuming.flow import ConsumerDemand, ReceiveFlow
 from raftq.client.consuming.keep_alive import KeepAlive
@@ -43,6 +44,8 @@ from raftq.client.consuming.settle import (
     DirectSettler,
     SettlerProxy,
     Settling,
+    SourceRange,
+    by_batch,
     is_failure,
     runs_of,
     sendable,
@@ -61,6 +64,7 @@ from raftq.limits import MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
 from raftq.redaction import printable
 from raftq.task_groups import cancel_all
 from raftq.text.parsing import Duration, Size, parse_size
+from raftq.text.plurals import counted
 from raftq.wire.requests import NACK
 
 DefersNack = Callable[[BaseMessage, NackOptions], bool]
@@ -158,6 +162,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self._unacked,
             self._buffer,
             self.feed.skipped,
+            requeue=self._requeue_abandoned,
             on_lost=self._wake_fetcher,
             on_extended=self._wake,
         )
@@ -170,6 +175,9 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._last_taken = 0
         self._busy_since: int | None = None
         self._tasks: list[asyncio.Task[None]] = []
+        self._closing = asyncio.Lock()
+        """A second close waits for the first. Otherwise a client would disconnect before the last acks."""
+        self._close_calls = 0
         self.is_open = False
 
     @property
@@ -192,18 +200,25 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     # --- Opening and closing -----------------------------------------------------------------
 
     async def open(self) -> Self:
-        """Start fetching; entering the block does this.
+        """Start fetching; entering the block does this. If it is closed meanwhile, it stays closed.
 
         Raises:
             QueueNotFound: The queue does not exist.
             RaftqError: The cluster is unavailable and `reconnect` is off.
         """
+        close_calls = self._close_calls
+        async with self._closing:
+            self._reconnect.enabled = self._reconnects
+        receiver, info = await self._reconnect.run(partial(self._open_receiver, self._proxy))
+        if self.is_open:
+            return self
         self._loop = asyncio.get_running_loop()
-        self._proxy.settler = self
-        self._reconnect.enabled = self._reconnects
-        opening = partial(self._open_receiver, self._proxy)
-        self._receiver, self.info = receiver, info = await self._reconnect.run(opening)
+        self._receiver = receiver
+        self.info = info
+        if self._close_calls > close_calls:
+            return self  # Nobody would stop its tasks.
         self._open_consumers.add(self)
+        self._proxy.settler = self
         self._visibility_us = self._visibility_us or info.visibility_us
         if self.feed.is_worker:
             self._handling_us = 0
@@ -252,8 +267,12 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
     async def _close(self, failure: BaseException | None) -> None:
         self._reconnect.enabled = False
-        if not self.is_open:
-            return
+        self._close_calls += 1
+        async with self._closing:
+            if self.is_open:
+                await self._shut_down(failure)
+
+    async def _shut_down(self, failure: BaseException | None) -> None:
         self.is_open = False
         self._thread_acks.loop = None
         if self._ticker is not None:
@@ -278,6 +297,12 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         except (RaftqError, TimeoutError):
             pass  # The visibility timeout requeues them.
         finally:
+            if unconfirmed := self._acks.unconfirmed():
+                log.warning(
+                    "a consumer of queue %r closed with %s, whose messages may be delivered again",
+                    self.feed.queue,
+                    counted(len(unconfirmed), "unconfirmed ack"),
+                )
             self._open_consumers.discard(self)
             self._unused = []
             self._proxy.settler = DirectSettler(self._settling)
@@ -331,11 +356,13 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
     def put_back(self, message: AnyMessage) -> None:
         """Internal: the application did not get this message, so it is the next one again."""
-        if self._auto_ack or (self.is_open and self._unacked.holds(message)):
-            self._ready.appendleft(message)
-            self._wake_reader.set()
+        if self._auto_ack:
+            self._buffer.acked.appendleft(message)
         elif not self.is_open:
             self._requeue([message])
+        elif self._unacked.holds(message):
+            self._buffer.put_back(message)
+        self._wake_reader.set()
 
     def has_unsettled(self) -> bool:
         """Internal: whether any message is unacknowledged, and so still being extended."""
@@ -352,7 +379,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     def is_unsettled(self, message: BaseMessage) -> bool:
         """Internal: whether the message is neither settled nor known to be lost."""
         self._collect()
-        return self._unacked.holds(message)
+        return self._unacked.holds(message) and not is_known_lost(message)
 
     def _check_loop(self) -> None:
         if self.is_open and self._loop is not asyncio.get_running_loop():
@@ -513,6 +540,11 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self._unacked.end(messages)
             self._settling.requeue(runs_of(messages), delay_us)
 
+    def _requeue_abandoned(self, messages: Sequence[BaseMessage]) -> None:
+        if self.feed.is_by_key:
+            self._drop_same_key(messages)
+        self._requeue(messages)
+
     async def _requeue_skipped(self) -> None:
         """Requeue what a worker skipped for a busy key, and await the commit, so it returns before later messages."""
         while runs := self.feed.skipped.take_due():
@@ -581,16 +613,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         """Drop buffered messages that the group requeues with a nacked one: later ones of its key
         and delivery.
         """
-        first: dict[tuple[int, int, bytes | None], int] = {}
-        for message in messages:
-            key = (message.partition, message.source.delivery, message.key)
-            first[key] = min(message.offset, first.get(key, message.offset))
-
-        def is_behind(message: BaseMessage) -> bool:
-            key = (message.partition, message.source.delivery, message.key)
-            return message.offset > first.get(key, message.offset)
-
-        self.settled(self._buffer.remove(is_behind))
+        behind = self._buffer.remove_successors
+        self.settled([successor for message in messages for successor in behind(message)])
 
     async def settle_extend(self, messages: Sequence[BaseMessage], seconds: Duration) -> None:
         await self._reconnect.run(partial(self._settling.extend, messages, seconds))
@@ -610,12 +634,12 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
         Raises:
             StaleReceipt: Some acks since the last flush came too late; `failed` lists them.
-            RaftqError: The cluster is unavailable and `reconnect` is off.
+            RaftqError: The cluster is unavailable and `reconnect` is off. `failed` lists the acks that
+                are unconfirmed or came too late. The outcome is unknown, since they will be sent again.
         """
         self._check_loop()
         self._collect()
-        await self._reconnect.run(self._acks.settle)
-        self._acks.raise_stale()
+        await self._acks.flush()
 
     # --- Fetching ----------------------------------------------------------------------------
 
@@ -736,7 +760,12 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self._collect()
             self._record_begun()
             limit = self._clock.monotonic() - self._handling_us
-            runs = self._unacked.take_overdue(limit)
+            overdue = self._unacked.take_overdue(limit)
+            record_losses(overdue, reason)
+            warn_of_losses(overdue, reason)
+            runs = by_batch(
+                SourceRange(each.source, each.offset, each.offset + 1) for each in overdue
+            )
             if runs and not self._readers and self._last_taken < limit:
                 self.feed.stall()
                 self._requeue(self.feed.surplus())

@@ -181,7 +181,7 @@ class ConsumerFeed(Generic[AnyMessage]):
         """Buffer new messages, and return those to requeue. `took_us` is 0 if the receive was a long poll."""
         self.rate.fetched(took_us)
         self.unacked.add(messages)
-        self.buffer.pending += messages
+        self.buffer.add(messages)
         self.blocker, self.reserved, self.served_at = None, 0, self._now()
         if self.is_shared and not (took_us or self.ahead) and len(self.buffer) == len(messages):
             self._waited = dict.fromkeys(messages, self._wait_ticks_max() - _SURPLUS_TICKS)

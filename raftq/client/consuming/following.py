@@ -6,11 +6,17 @@ messages, and the old delivery then means nothing in the new queue.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from raftq.client.consuming.settle import RangesByTarget, SettleAction, Settling, nack_parts
+from raftq.client.consuming.settle import (
+    RangesByTarget,
+    SettleAction,
+    Settling,
+    partly_applied,
+    unapplied_items,
+)
 from raftq.client.message import Target
 from raftq.client.ports import Outside
 from raftq.client.transport.queue_info import QueueInfo, queue_info
@@ -19,7 +25,6 @@ from raftq.client.transport.routing import Router
 from raftq.client.transport.session import ANY_SESSION, REQUEUE_SECONDS, Sessions
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.ids import QueueId
-from raftq.limits import MAX_ACK_RANGES
 from raftq.task_groups import cancel_all
 from raftq.wire import operations as ops
 from raftq.wire.requests import NACK, SettleItem
@@ -42,6 +47,17 @@ async def queue_with_id(router: Router, name: str, queue: int, seconds: float) -
     return None
 
 
+@contextmanager
+def _continuing(*, is_partly_applied: bool) -> Iterator[None]:
+    """Send the rest of a request. An error is about all its ranges, so it must not deny an applied part."""
+    try:
+        yield
+    except RaftqError as error:
+        if not is_partly_applied:
+            raise
+        raise partly_applied(error) from error
+
+
 class FollowingSettling(Settling):
     """Settles messages in one cluster of a federation, and passes on those whose queue has moved away."""
 
@@ -60,36 +76,22 @@ class FollowingSettling(Settling):
         items: list[SettleItem],
         action: SettleAction,
     ) -> list[SettleItem]:
-        stale: list[SettleItem] = []
-        for part in nack_parts(target, items) if action.kind == NACK else [items]:
-            for at in range(0, len(part), MAX_ACK_RANGES):
-                stale += await self._request(
-                    deadline, target, part[at : at + MAX_ACK_RANGES], action
-                )
-        return stale
-
-    async def _request(
-        self,
-        deadline: RetryDeadline,
-        target: Target,
-        items: list[SettleItem],
-        action: SettleAction,
-    ) -> list[SettleItem]:
         try:
             stale = await super().send(deadline, target, items, action)
         except QueueNotFound as error:
-            # Partitions leave one by one, so the request may have been applied to the last ones.
-            rest = [items[at] for at in error.failed] or items
-            return await self._send_on(deadline, target, rest, action)
+            rest = unapplied_items(error, items)
+            with _continuing(is_partly_applied=rest != items):
+                return await self._send_on(deadline, target, rest, action)
         if not stale:
             return stale
         destination = None  # Once the old queue is deleted, every receipt of it is stale.
         with suppress(RaftqError, TimeoutError):
             async with asyncio.timeout(min(deadline.left(), _ASK_SECONDS)):
                 destination = await self._follow(target.queue, target.queue_id)
-        return (
-            stale if destination is None else await self._send_on(deadline, target, stale, action)
-        )
+        if destination is None:
+            return stale
+        with _continuing(is_partly_applied=stale != items):
+            return await self._send_on(deadline, target, stale, action)
 
     async def _send_on(
         self,
@@ -117,10 +119,13 @@ class FollowingSettling(Settling):
         if info is None:
             return await self._send_on(deadline, target, items, action)
         stale: list[SettleItem] = []
+        has_sent = False
         for group, partitions in info.by_group().items():
             if some := [item for item in items if item.partition in partitions]:
                 here = target._replace(group=group, session=ANY_SESSION)
-                stale += await self.send(deadline, here, some, action)
+                with _continuing(is_partly_applied=has_sent):
+                    stale += await self.send(deadline, here, some, action)
+                has_sent = True
         return stale
 
     def requeue(self, runs: RangesByTarget, delay_us: int = 0) -> None:

@@ -3,6 +3,13 @@
 Every message is extended each third of the visibility timeout. After a reconnect, or after the event
 loop was blocked, all are extended at once to find out which are lost. So are those that were delivered
 while it was blocked.
+
+Rules:
+
+1. The interval counts from the start of a round. Otherwise one round that times out in an election would
+   put the next one after the deadline.
+2. A message that the application knows as lost is requeued if its delivery turns out to have lasted.
+   Otherwise it would be extended forever, with nobody working on it.
 """
 
 import asyncio
@@ -10,15 +17,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Generic
 
-from raftq.client.consuming.acks import receipts_in
+from raftq.client.consuming.confirmations import is_known_lost, receipts_in, warn_of_losses
 from raftq.client.consuming.prefetch import PrefetchBuffer
-from raftq.client.consuming.settle import RangesByTarget, Settling
+from raftq.client.consuming.settle import RangesByTarget, Settling, SourceRange
 from raftq.client.consuming.skipped import SkippedMessages
 from raftq.client.consuming.unacked import UnackedMessages
-from raftq.client.message import AnyMessage
+from raftq.client.losses import ENDED, SETTLING, UNCONFIRMED, UNSETTLED
+from raftq.client.message import AnyMessage, BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.errors import RaftqError, StaleReceipt
-from raftq.wire.requests import EXTEND
 
 KEEP_ALIVE_FRACTION: Final = 3
 
@@ -29,7 +36,7 @@ UNREAD_MICROS: Final = 1 * SECOND_US
 class KeepAlive(Generic[AnyMessage]):
     """The background task that extends one consumer's messages.
 
-    `on_lost` is called when messages were dropped, and `on_extended` after each round.
+    `on_lost` is called when messages were dropped, and `on_extended` after each round. `requeue` serves rule 2.
     """
 
     def __init__(
@@ -39,6 +46,7 @@ class KeepAlive(Generic[AnyMessage]):
         buffer: PrefetchBuffer[AnyMessage],
         skipped: SkippedMessages,
         *,
+        requeue: Callable[[list[BaseMessage]], None],
         on_lost: Callable[[], None],
         on_extended: Callable[[], None],
     ) -> None:
@@ -47,6 +55,7 @@ class KeepAlive(Generic[AnyMessage]):
         self._unacked = unacked
         self._buffer = buffer
         self._skipped = skipped
+        self._requeue = requeue
         self._on_lost = on_lost
         self._on_extended = on_extended
         self._visibility_us = 0
@@ -77,9 +86,10 @@ class KeepAlive(Generic[AnyMessage]):
         pause = self._visibility_us / KEEP_ALIVE_FRACTION / SECOND_US
         extended_at = self._now()
         while True:
-            if self._now() - extended_at < self._visibility_us:
+            elapsed = (self._now() - extended_at) / SECOND_US
+            if elapsed < pause:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(pause):
+                    async with asyncio.timeout(pause - elapsed):
                         await self._is_due.wait()
             self._is_due.clear()
             now = self._now()
@@ -89,9 +99,13 @@ class KeepAlive(Generic[AnyMessage]):
             extended_at = now
             self._expect_extension(now)
             runs = self._unacked.runs()
+            tracked = self._unacked.ranges()
             self._skipped.add_deliveries(runs)
             await asyncio.gather(
-                *(self._extend({target: items}, pause) for target, items in runs.items())
+                *(
+                    self._extend({target: items}, tracked.get(target, []), pause)
+                    for target, items in runs.items()
+                )
             )
             self._expect_extension(self._now())
             self._buffer.is_verifying &= self._is_due.is_set()
@@ -102,14 +116,51 @@ class KeepAlive(Generic[AnyMessage]):
             self._distrust_until = now + UNREAD_MICROS
         self._late_at = now + self._visibility_us // 2
 
-    async def _extend(self, runs: RangesByTarget, seconds: float) -> None:
+    async def _extend(
+        self, runs: RangesByTarget, tracked: list[SourceRange], seconds: float
+    ) -> None:
         """Extend in one group, so that an unreachable group delays no other."""
         try:
-            await self._settling.settle(runs, EXTEND, time_us=self._visibility_us, seconds=seconds)
+            await self._settling.extend_ranges(runs, tracked, self._visibility_us, seconds=seconds)
         except StaleReceipt as error:
-            self._unacked.lose(receipts_in(error))
-            self._skipped.lose(receipts_in(error))
-            self._buffer.remove(lambda message: not self._unacked.holds(message))
-            self._on_lost()
+            self._drop_stale(tracked, error)
         except RaftqError:
-            pass  # There is another try before anything expires.
+            now = self._now()
+            late = [
+                each
+                for each in tracked
+                if each.source.state and each.source.state.deadline_us <= now
+            ]
+            self._warn(self._unacked.within(late), UNCONFIRMED)
+            return
+        with_losses = [each for each in tracked if each.source.state and each.source.state.losses]
+        lost = filter(is_known_lost, self._unacked.within(with_losses))
+        if abandoned := [message for message in lost if _stage_of(message) == UNSETTLED]:
+            self._requeue(abandoned)
+            self._on_lost()
+
+    def _drop_stale(self, tracked: list[SourceRange], error: StaleReceipt) -> None:
+        receipts = receipts_in(error)
+        stale = set(receipts)
+        # If a commit in flight fails, the next round must still find its messages.
+        ended = [
+            message
+            for message in self._unacked.within(tracked)
+            if message.receipt in stale and _stage_of(message) != SETTLING
+        ]
+        self._warn(ended, ENDED)
+        self._unacked.end(ended)
+        self._skipped.lose(receipts)
+        self._buffer.remove(lambda message: not self._unacked.holds(message))
+        self._on_lost()
+
+    def _warn(self, messages: list[BaseMessage], reason: str) -> None:
+        """Warn of those that the application is working on."""
+        if unsettled := [message for message in messages if _stage_of(message) == UNSETTLED]:
+            buffered = {message.receipt for message in self._buffer.copy()}
+            warn_of_losses([each for each in unsettled if each.receipt not in buffered], reason)
+
+
+def _stage_of(message: BaseMessage) -> int:
+    state = message.source.state
+    return UNSETTLED if state is None else state.stage(message.offset)

@@ -21,6 +21,7 @@ from raftq.client.consuming.receive import (
     Receiver,
     check_receive,
 )
+from raftq.client.consuming.settle import error_about, partly_applied
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import BaseMessage
 from raftq.client.options import duration_us, text_bytes
@@ -28,7 +29,6 @@ from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.credit import ReceiveCredit
 from raftq.client.transport.kept_leases import LeaseRequest
-from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, Sessions
@@ -36,6 +36,8 @@ from raftq.env import Entropy
 from raftq.errors import InvalidArgument, NoQuorum, QueueNotFound, RaftqError
 from raftq.ids import GroupId, SessionId
 from raftq.limits import MAX_LEASES, VISIBILITY_MICROS_MAX
+from raftq.outcomes import combined
+from raftq.task_groups import together
 from raftq.text.parsing import Duration
 from raftq.wire import leases, requests
 from raftq.wire import operations as ops
@@ -321,6 +323,7 @@ class Leasing:
 
         Raises:
             QueueNotFound: There is no such queue.
+            RaftqError: A group is unavailable. `failed` has the positions of all handles that are not "ok".
         """
         return await self._settle_leases(
             queue, subscription, [(each, leases.ACK) for each in handles]
@@ -356,22 +359,23 @@ class Leasing:
         """
         info = await self._router.queue(queue, self.timeout, refresh=True)
         purged = 0
-        while True:
-            purged += await self._purge_leases(info, subscription)
-            await self._router.locate(queue, self.timeout)
-            if self._router.latest(info) is info:
-                return purged
-            info = self._router.latest(info)  # A partition may have moved past the requests.
-
-    async def _purge_leases(self, info: QueueInfo, subscription: str) -> int:
-        purged = 0
-        for group in info.by_group():
-            fields = ops.PURGE_LEASES(group=group, queue=info.id, subscription=subscription)
-            found = MAX_LEASES
-            while found == MAX_LEASES:
-                reply = await self._router.call(fields, self.timeout, group=group)
-                purged, found = purged + reply["purged"], reply["found"]
-        return purged
+        try:
+            while True:
+                for group in info.by_group():
+                    fields = ops.PURGE_LEASES(group=group, queue=info.id, subscription=subscription)
+                    found = MAX_LEASES
+                    while found == MAX_LEASES:
+                        reply = await self._router.call(fields, self.timeout, group=group)
+                        purged += reply["purged"]
+                        found = reply["found"]
+                await self._router.locate(queue, self.timeout)
+                if self._router.latest(info) is info:
+                    return purged
+                info = self._router.latest(info)  # A partition may have moved past the requests.
+        except RaftqError as error:
+            if not purged:
+                raise
+            raise partly_applied(error) from error
 
     async def _settle_leases(
         self,
@@ -402,7 +406,9 @@ class Leasing:
             if handle.partition < len(info.groups):
                 by_group.setdefault(info.groups[handle.partition], []).append(position)
         results: list[LeaseResult] = ["invalid"] * len(changes)
-        for group, positions in by_group.items():
+        errors: list[RaftqError] = []
+
+        async def settle_in(group: GroupId, positions: list[int]) -> None:
             for start in range(0, len(positions), MAX_LEASES):
                 some = positions[start : start + MAX_LEASES]
                 changed = b"".join([rows[position] for position in some])
@@ -411,9 +417,19 @@ class Leasing:
                 )
                 if requeue:
                     fields["requeue"] = True
-                reply = await self._router.call(fields, self.timeout, group=group)
+                try:
+                    reply = await self._router.call(fields, self.timeout, group=group)
+                except RaftqError as error:
+                    errors.append(error)
+                    return
                 for position, result in zip(some, reply["results"], strict=True):
                     results[position] = cast("LeaseResult", result)
+
+        calls = [settle_in(group, positions) for group, positions in by_group.items()]
+        await (calls[0] if len(calls) == 1 else together(calls))
+        if errors:
+            unapplied = [position for position, result in enumerate(results) if result != "ok"]
+            raise error_about(combined(errors), unapplied)
         return results
 
 

@@ -1,11 +1,12 @@
 """Defines a consumer's prefetch buffer, and measures the handling rate from which its size follows."""
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Generic
 
-from raftq.client.message import AnyMessage
+from raftq.client.message import AnyMessage, BaseMessage
 from raftq.limits import MIB
 
 DEFAULT_PREFETCH: Final = 1_000
@@ -21,6 +22,8 @@ _HORIZON_FETCHES: Final = 4
 _SAMPLE_US: Final = 10_000
 _BRIEF_MIN_US: Final = 20_000
 _BRIEF_FETCHES: Final = 2
+
+_DeliveryKey = tuple[int, int, bytes | None]
 
 
 class PrefetchBuffer(Generic[AnyMessage]):
@@ -39,6 +42,16 @@ class PrefetchBuffer(Generic[AnyMessage]):
         self.acked: deque[AnyMessage] = deque()
         """With `auto_ack`, these come in place of `ready`."""
         self.acking = 0
+        self._by_key: dict[_DeliveryKey, list[AnyMessage]] | None = None
+        """Built on demand, so that not every nack reads the whole buffer. Some have left the buffer since."""
+
+    def add(self, messages: list[AnyMessage]) -> None:
+        self.pending += messages
+        self._by_key = None
+
+    def put_back(self, message: AnyMessage) -> None:
+        self.ready.appendleft(message)
+        self._by_key = None
 
     def __len__(self) -> int:
         return len(self.ready) + len(self.pending)
@@ -71,6 +84,27 @@ class PrefetchBuffer(Generic[AnyMessage]):
             (removed if matches(message) else kept).append(message)
         self.pending = kept
         return removed
+
+    def remove_successors(self, message: BaseMessage) -> list[AnyMessage]:
+        """Take out the later messages of this one's key and delivery."""
+        pending = self.recall()
+        if self._by_key is None:
+            self._by_key = {}
+            for buffered in sorted(pending, key=lambda each: each.offset):
+                self._by_key.setdefault(_delivery_key(buffered), []).append(buffered)
+        same_key = self._by_key.get(_delivery_key(message), [])
+        first = bisect_right(same_key, message.offset, key=lambda each: each.offset)
+        removed: list[AnyMessage] = []
+        for successor in same_key[first:]:
+            with suppress(ValueError):
+                pending.remove(successor)
+                removed.append(successor)
+        del same_key[first:]
+        return removed
+
+
+def _delivery_key(message: BaseMessage) -> _DeliveryKey:
+    return message.partition, message.source.delivery, message.key
 
 
 class HandlingRate:

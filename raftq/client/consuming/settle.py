@@ -4,8 +4,7 @@ Clients and consumers both settle through this. A target (`Target`) is the subsc
 received a message. Stale receipts are raised last, after all other messages have been settled.
 """
 
-import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final, NamedTuple, Unpack
 
 from raftq.client.consuming.confirmations import SettleAttempt, record_extension
@@ -22,9 +21,17 @@ from raftq.client.options import duration_us
 from raftq.client.ports import Outside
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.session import Sessions
-from raftq.errors import InvalidArgument, RaftqError, StaleReceipt
+from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, StaleReceipt
 from raftq.ids import Offset
-from raftq.limits import LAZY_ACK_MICROS, MAX_REASON_BYTES, SESSION_REPLIES, VISIBILITY_MICROS_MAX
+from raftq.limits import (
+    LAZY_ACK_MICROS,
+    MAX_ACK_RANGES,
+    MAX_REASON_BYTES,
+    SESSION_REPLIES,
+    VISIBILITY_MICROS_MAX,
+)
+from raftq.outcomes import combined
+from raftq.task_groups import together
 from raftq.text.parsing import Duration
 from raftq.text.plurals import counted
 from raftq.wire.requests import ACK, EXTEND, NACK, SettleItem
@@ -155,6 +162,45 @@ def nack_parts(target: Target, items: list[SettleItem]) -> list[list[SettleItem]
             parts.append([])
         parts[-1] += same
     return parts
+
+
+def _request_parts(target: Target, items: list[SettleItem], kind: int) -> list[list[SettleItem]]:
+    """Split the ranges into those of single requests."""
+    return [
+        part[at : at + MAX_ACK_RANGES]
+        for part in (nack_parts(target, items) if kind == NACK else [items])
+        for at in range(0, len(part), MAX_ACK_RANGES)
+    ]
+
+
+def unapplied_items(error: RaftqError, items: list[SettleItem]) -> list[SettleItem]:
+    """Return the ranges of a request that its error is about."""
+    if isinstance(error, QueueNotFound) and error.failed:
+        # Partitions leave a cluster one by one, so the request was applied to the last ones.
+        return [items[at] for at in error.failed]
+    return items
+
+
+def error_about(error: RaftqError, failed: Iterable[object]) -> RaftqError:
+    """Return a copy of the error that lists `failed`. Other calls may have got the same error object."""
+    own = combined([error])
+    own.failed = tuple(failed)
+    return own
+
+
+def partly_applied(error: RaftqError) -> RaftqError:
+    """Return a copy of the error for a call that has had some effect, and cannot say which."""
+    whole = error_about(error, ())
+    whole.outcome = "unknown"
+    return whole
+
+
+def settle_error(errors: Sequence[RaftqError]) -> RaftqError:
+    """Combine the errors of a call's parts. It is StaleReceipt only if no message is left to retry."""
+    whole = combined(sorted(errors, key=lambda error: isinstance(error, StaleReceipt)))
+    if isinstance(whole, StaleReceipt):
+        whole.args = stale_error(whole.failed).args
+    return whole
 
 
 def receipts_of(target: Target, items: Iterable[SettleItem]) -> list[DeliveryReceipt]:
@@ -324,31 +370,38 @@ class Settling:
 
         `is_patient` extends the deadline for a consumer's own requests, whose responses queue behind its prefetch.
 
-        Raises: StaleReceipt with `failed`, RaftqError.
+        Raises: RaftqError, whose `failed` lists every message that was not confirmed.
         """
         deadline = self._sessions.deadline(
             self._seconds if seconds is None else seconds, is_patient=is_patient
         )
         how = SettleAction(action, time_us, count, reason, reject)
-        calls = [self.send(deadline, target, items, how) for target, items in runs.items()]
+        calls = [self._send_parts(deadline, target, items, how) for target, items in runs.items()]
         # Without a task of its own, a consumer's ack is written together with its next receive.
-        tasks = list(map(asyncio.get_running_loop().create_task, calls)) if len(calls) > 1 else []
-        works: Sequence[Awaitable[list[SettleItem]]] = tasks or calls
-        failed: list[DeliveryReceipt] = []
-        problem: RaftqError | None = None
-        try:
-            for target, work in zip(runs, works, strict=True):
-                try:
-                    failed += receipts_of(target, await work)
-                except RaftqError as error:
-                    problem = problem or error
-        finally:
-            for task in tasks:
-                task.cancel()
-        if problem is not None:
-            raise problem
-        if failed:
-            raise stale_error(failed)
+        results = [await calls[0]] if len(calls) == 1 else await together(calls)
+        if any(results):
+            raise settle_error([error for errors in results for error in errors])
+
+    async def _send_parts(
+        self,
+        deadline: RetryDeadline,
+        target: Target,
+        items: list[SettleItem],
+        action: SettleAction,
+    ) -> list[RaftqError]:
+        """Send one target's requests in turn until one fails. Return errors for what was not confirmed."""
+        errors: list[RaftqError] = []
+        parts = iter(_request_parts(target, items, action.kind))
+        for part in parts:
+            try:
+                stale = await self.send(deadline, target, part, action)
+            except RaftqError as error:
+                unsent = [item for later in parts for item in later]
+                failed = receipts_of(target, unapplied_items(error, part) + unsent)
+                return [*errors, error_about(error, failed)]
+            if stale:
+                errors.append(stale_error(receipts_of(target, stale)))
+        return errors
 
     async def send(
         self,
@@ -357,22 +410,19 @@ class Settling:
         items: list[SettleItem],
         action: SettleAction,
     ) -> list[SettleItem]:
-        """Settle the ranges of one target, and return the stale ones."""
-        stale: list[SettleItem] = []
-        for part in nack_parts(target, items) if action.kind == NACK else [items]:
-            stale += await self._sessions.of(target.group).settle(
-                deadline,
-                session=target.session,
-                queue=target.queue_id,
-                subscription=target.subscription,
-                action=action.kind,
-                items=part,
-                time_us=action.time_us,
-                count=action.counts,
-                reason=action.reason,
-                reject=action.reject,
-            )
-        return stale
+        """Send one request, and return its stale ranges."""
+        return await self._sessions.of(target.group).settle(
+            deadline,
+            session=target.session,
+            queue=target.queue_id,
+            subscription=target.subscription,
+            action=action.kind,
+            items=items,
+            time_us=action.time_us,
+            count=action.counts,
+            reason=action.reason,
+            reject=action.reject,
+        )
 
 
 class DirectSettler:

@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from raftq.batch import Batch
-from raftq.client.consuming.settle import RangesByTarget
-from raftq.client.message import BaseMessage, BatchSource, DeliveryReceipt, SinglesSource
-from raftq.ids import GroupId
+from raftq.client.consuming.settle import RangesByTarget, SourceRange
+from raftq.client.message import BaseMessage, BatchSource, SinglesSource, Target
+from raftq.ids import GroupId, Offset
 from raftq.wire.requests import SettleItem
 
 
@@ -87,17 +87,6 @@ class UnackedMessages:
             if run is not None:
                 self._end(run, message.offset)
 
-    def lose(self, receipts: Iterable[DeliveryReceipt]) -> None:
-        """Stop tracking messages whose deliveries have ended."""
-        runs: dict[tuple[int, int, int], list[_TrackedSource]] = {}
-        for run in self._runs.values():
-            source = run.source
-            key = (source.target.group, source.partition, source.delivery)
-            runs.setdefault(key, []).append(run)
-        for receipt in receipts:
-            for run in runs.get((receipt.group, receipt.partition, receipt.delivery), ()):
-                self._end(run, receipt.offset)
-
     def holds(self, message: BaseMessage) -> bool:
         run = self._runs.get(message.source)
         return run is not None and not run.gone[message.offset - run.source.start]
@@ -115,16 +104,33 @@ class UnackedMessages:
             found.setdefault(run.source.target, []).extend(run.items())
         return found
 
-    def take_overdue(self, before: int) -> RangesByTarget:
-        """Remove and return the messages whose handling began before the given time."""
-        found: RangesByTarget = {}
-        for run in list(self._runs.values()):
-            overdue = [offset for offset, since in run.since.items() if since < before]
-            for offset in overdue:
-                item = SettleItem(run.source.partition, run.source.delivery, offset, offset + 1)  # type: ignore[arg-type]  # As above.
-                found.setdefault(run.source.target, []).append(item)
-                self._end(run, offset)
+    def ranges(self) -> dict[Target, list[SourceRange]]:
+        """As `runs`, but with the sources."""
+        found: dict[Target, list[SourceRange]] = {}
+        for source, run in self._runs.items():
+            ranges = found.setdefault(source.target, [])
+            ranges += [SourceRange(source, item.start, item.stop) for item in run.items()]
         return found
+
+    def within(self, ranges: Iterable[SourceRange]) -> list[BaseMessage]:
+        """Return the messages of these ranges that are still tracked, without their bodies."""
+        messages = (
+            BaseMessage(b"", Offset(offset), source)
+            for source, start, stop in ranges
+            for offset in range(start, stop)
+        )
+        return list(filter(self.holds, messages))
+
+    def take_overdue(self, before: int) -> list[BaseMessage]:
+        """Remove and return the messages whose handling began before the given time."""
+        overdue = self.within(
+            SourceRange(source, offset, offset + 1)
+            for source, run in self._runs.items()
+            for offset, since in run.since.items()
+            if since < before
+        )
+        self.end(overdue)
+        return overdue
 
     def _end(self, run: _TrackedSource, offset: int) -> None:
         position = offset - run.source.start
