@@ -36,7 +36,6 @@ from raftq.client.transport.retry import pause_before
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound, RaftqError, Timeout
 from raftq.ids import QueueId
-from raftq.limits import MAX_STREAMS
 from raftq.wire import cbor
 from raftq.wire import operations as ops
 from raftq.wire.errors import WIRE_ERRORS
@@ -44,9 +43,6 @@ from raftq.wire.frames import Frame, FrameKind
 
 WAIT_SECONDS: Final = 30
 """How long a long poll lasts, and how long a group polls before it tries an old node again."""
-
-_LONG_POLLS_MAX: Final = MAX_STREAMS // 2
-"""With more groups than this, they poll. Long polls must leave streams for other calls."""
 
 _POLL_SECONDS_MIN: Final = 0.005
 _POLL_SECONDS_MAX: Final = 0.5
@@ -81,7 +77,6 @@ class MessageWaits:
         self._client = client
         self._pages: dict[_WaitTarget, list[_WaitGroup]] = {}
         """The open groups. Each has at most as many callers as one request can name."""
-        self._page_count = 0
 
     async def finished(self, queue: str, receipt: Receipt) -> MessageStatus:
         """Return the message's status once it is no longer delayed, ready or in flight."""
@@ -99,9 +94,8 @@ class MessageWaits:
         waiting = self._pages.setdefault(subject, [])
         group = next((each for each in reversed(waiting) if each.has_room), None)
         if group is None:
-            group = _WaitGroup(subject, self._client.timeout, self._may_long_poll)
+            group = _WaitGroup(subject, self._client.timeout)
             waiting.append(group)
-            self._page_count += 1
         caller = _WaitingCaller(reference, asyncio.get_running_loop().create_future())
         group.add(caller)
         try:
@@ -111,25 +105,18 @@ class MessageWaits:
             if not group.callers:
                 group.task.cancel()
                 waiting.remove(group)
-                self._page_count -= 1
             if not waiting:
                 del self._pages[subject]
-
-    def _may_long_poll(self) -> bool:
-        return self._page_count <= _LONG_POLLS_MAX
 
 
 class _WaitGroup:
     """Callers who wait in one partition, and the task that sends their requests."""
 
-    def __init__(
-        self, subject: _WaitTarget, seconds: float, may_long_poll: Callable[[], bool]
-    ) -> None:
+    def __init__(self, subject: _WaitTarget, seconds: float) -> None:
         self.callers: dict[_WaitingCaller, None] = {}
         self._subject = subject
         self._router = subject.router
         self._seconds = seconds
-        self._may_long_poll = may_long_poll
         self._loop = asyncio.get_running_loop()
         self._joined = asyncio.Event()
         """Set while a caller has not been part of a request."""
@@ -189,7 +176,7 @@ class _WaitGroup:
     async def _ask(self, callers: list[_WaitingCaller]) -> bool:
         """Send one request, give finished messages' statuses to their callers, and return whether it polled."""
         is_old = self._loop.time() < self._polls_until
-        if self._subject.until_finished and not is_old and self._may_long_poll():
+        if self._subject.until_finished and not is_old:
             try:
                 await self._look_up(await self._wait_for_any(callers))
             except InvalidArgument:
@@ -243,6 +230,7 @@ class _WaitGroup:
     async def _request(self, queue: QueueInfo, offsets: list[int]) -> ops.FinishedMessages:
         partition = self._subject.partition
         connection = await self._router.to_leader(queue.groups[partition], self._seconds)
+        connection = await self._router.for_long_poll(connection, self._seconds)
         wait_seconds = 0 if self._joined.is_set() else WAIT_SECONDS
         request = ops.AWAIT_MESSAGES(
             name=queue.name,
@@ -254,7 +242,7 @@ class _WaitGroup:
         )
         response: asyncio.Future[Frame] = self._loop.create_future()
         body = cbor.encode(request)
-        stream = connection.send(FrameKind.CONTROL, [body], partial(resolve, response))
+        stream = connection.send(FrameKind.CONTROL, [body], partial(resolve, response), "long poll")
         attempt = ResponseWait(connection, response, self._seconds, wait=wait_seconds)
 
         def end_request() -> None:

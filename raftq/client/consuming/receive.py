@@ -24,6 +24,8 @@ Rules:
    ack fails, because requeuing it would raise its delivery count.
 8. A `take` that found only foreign messages polls again, for up to half its timeout. Otherwise a queue
    would look empty while messages wait behind them. A consumer leaves that to its flow.
+9. At most `WAITING_CALLS_MAX` calls wait on the leaders, and further ones queue behind them in the client.
+   Otherwise each would keep a watch in every group, and a burst of messages would wake them all.
 """
 
 import asyncio
@@ -50,6 +52,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline, pause_before
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, Sessions
+from raftq.client.transport.wait_queue import TimedSemaphore
 from raftq.errors import (
     AccessDenied,
     InvalidArgument,
@@ -86,6 +89,8 @@ PASS_OVER_SECONDS_MAX: Final = 5.0
 """How long a delivery waits for each request about its foreign messages, if its visibility timeout is long."""
 
 _FOREIGN_ACK_SECONDS: Final = 30.0
+
+WAITING_CALLS_MAX: Final = 256
 
 RECEIVERS_MAX: Final = 64
 """The most receivers that are cached for each queue. A new one needs no request."""
@@ -124,6 +129,7 @@ class Receiver(Generic[AnyMessage]):
         """Partitions that have left the pinned group. Requests name them and no placement, so it relays."""
         self._tries = 0
         """How many watches in a row ended with an error."""
+        self._waiting_calls = TimedSemaphore(WAITING_CALLS_MAX)
         self._passed_over = 0
         self._bulk_passing = ForeignBulkAck(router)
 
@@ -159,13 +165,18 @@ class Receiver(Generic[AnyMessage]):
             left = until - clock.monotonic()
             if found or left <= 0:
                 return found
-            found = await self._wait(
-                left / SECOND_US,
-                max_messages=max_messages,
-                max_bytes=max_bytes,
-                seconds=seconds,
-                visibility_us=visibility_us,
-            )
+            if not await self._waiting_calls.acquire(left / SECOND_US):
+                continue
+            try:
+                found = await self._wait(
+                    max(until - clock.monotonic(), 1) / SECOND_US,
+                    max_messages=max_messages,
+                    max_bytes=max_bytes,
+                    seconds=seconds,
+                    visibility_us=visibility_us,
+                )
+            finally:
+                self._waiting_calls.release()
             if found:
                 return found
 
@@ -354,7 +365,7 @@ class Receiver(Generic[AnyMessage]):
         """Pause after a failed watch, at most until `seconds` after it had `begun` with `info`."""
         if isinstance(problem, Moved):
             await self._follow_move(info, seconds or GROUP_RETRY_SECONDS)
-        if problem is None or self._info is not info:
+        if problem is None or self._info is not info or self._router.is_closed:
             self._tries = 0
             return
         pause = pause_before(self._router.outside, self._tries, problem)
@@ -793,6 +804,8 @@ class Receivers(Generic[AnyMessage]):
                 is_new = self._router.known(queue) is None
                 receiver, _ = await self._find(queue, subscription, self._settler)
                 known = self._known.setdefault(queue, {})
+                if subscription in known and known[subscription].info.id == receiver.info.id:
+                    receiver = known[subscription]  # A concurrent call was first.
                 known[subscription] = receiver
                 if len(known) > RECEIVERS_MAX:
                     del known[next(iter(known))]

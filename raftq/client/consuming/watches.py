@@ -4,11 +4,13 @@ Receivers use watches to wait for messages without taking any. The leader notifi
 client that will not receive after a READY passes it on, so that the message does not wait for the leader's timer.
 """
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
-from raftq.client.transport.connection import Connection
+from raftq.client.transport.connection import HANDSHAKE_SECONDS, Connection
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import RaftqError
@@ -17,6 +19,11 @@ from raftq.wire import requests
 from raftq.wire.errors import WireError
 from raftq.wire.frames import Frame, FrameKind
 from raftq.wire.handshake import CREDIT, PREFETCH
+
+
+class _Watch(NamedTuple):
+    identity: object
+    cancel: Callable[[], object]
 
 
 class ReadinessWatches:
@@ -45,8 +52,7 @@ class ReadinessWatches:
         self._on_ready = on_ready
         self._on_end = on_end
         self._connections: dict[GroupId, Connection] = {}
-        self.standing: dict[GroupId, tuple[Connection, int, object]] = {}
-        """The connection, stream and identity of each group's watch."""
+        self.standing: dict[GroupId, _Watch] = {}
 
     async def connect(self, groups: list[GroupId], seconds: float) -> None:
         """Connect to the groups' leaders. Raises: RaftqError."""
@@ -73,12 +79,29 @@ class ReadinessWatches:
             # The node responds with Moved once the queue has more partitions than this.
             watch = watch._replace(prefetch=True, wanted=len(self._info.groups))
         identity = object()
-        responded = partial(self._responded, group, identity)
-        stream = connection.send(FrameKind.RECEIVE, requests.encode_receive(watch), responded)
-        self.standing[group] = (connection, stream, identity)
+        if connection.takes_long_poll or not connection.is_open:
+            self._send_on(connection, watch, identity)
+        else:
+            task = asyncio.create_task(self._send_on_overflow(connection, watch, identity))
+            self.standing[group] = _Watch(identity, task.cancel)
+
+    def _send_on(self, connection: Connection, watch: requests.Receive, identity: object) -> None:
+        responded = partial(self._responded, watch.group, identity)
+        parts = requests.encode_receive(watch)
+        stream = connection.send(FrameKind.RECEIVE, parts, responded, "long poll")
+        self.standing[watch.group] = _Watch(identity, partial(connection.cancel, stream))
+
+    async def _send_on_overflow(
+        self, main: Connection, watch: requests.Receive, identity: object
+    ) -> None:
+        seconds = self._router.allow_network(HANDSHAKE_SECONDS)
+        try:
+            self._send_on(await self._router.for_long_poll(main, seconds), watch, identity)
+        except RaftqError as error:
+            self._responded(watch.group, identity, error)
 
     def _responded(self, group: GroupId, identity: object, reply: Frame | WireError) -> None:
-        is_current = group in self.standing and self.standing[group][2] is identity
+        is_current = group in self.standing and self.standing[group].identity is identity
         if is_current:
             del self.standing[group]
         if not isinstance(reply, Frame):
@@ -92,8 +115,8 @@ class ReadinessWatches:
 
     def cancel(self) -> None:
         standing, self.standing = self.standing, {}
-        for connection, stream, _ in standing.values():
-            connection.cancel(stream)
+        for watch in standing.values():
+            watch.cancel()
 
     def pass_on(self, group: GroupId) -> None:
         """Let the group notify another watch in place of this one."""

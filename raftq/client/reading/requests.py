@@ -120,13 +120,21 @@ class QueueReads:
 
         async def attempt(deadline: RetryDeadline) -> BatchesReply:
             leader = await router.to_leader(group, deadline.left())
+            if wait_us:
+                leader = await router.for_long_poll(leader, deadline.left() / 2)
             # Nodes with the feature SPARSE can leave removed messages out.
             omits = omits_removed and may_have_removed and handshake.SPARSE in leader.features
             parts = reading.encode_read(
                 ReadRequest(info.id, partition, offset, max_bytes, wait_us, omits)
             )
             # `is_patient` starts the timeout again while the download advances.
-            frame = await leader.request(FrameKind.READ, parts, deadline.left(), is_patient=True)
+            frame = await leader.request(
+                FrameKind.READ,
+                parts,
+                deadline.left(),
+                is_patient=True,
+                request_class="long poll" if wait_us else "fetch",
+            )
             if frame.was_forwarded:  # Another node leads the group, or the partition has moved.
                 router.find_leader_later(group)
                 router.suspect_move(info.name, QUEUE_CACHE_US)

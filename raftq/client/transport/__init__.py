@@ -2,6 +2,8 @@
 
 - `url`, `credentials`, `tls`: where to connect, and as whom.
 - `connection`, `pool`, `agreement`: one connection, all of them, and the check of the cluster id.
+- `stream_quotas`, `overflow`: keep long polls out of the way of other requests, and of each other.
+- `wait_queue`: wakes one waiting task for each place that is freed.
 - `watchdog`, `timeouts`: detect a dead node, with limits that adapt to a slow network.
 - `borrowed_connection`: lends an idle connection to the threads of a blocking client.
 - `routing`, `leaders`, `queue_info`: `Router` and its cached metadata. `discovery`: when it is polled.

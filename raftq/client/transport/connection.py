@@ -17,14 +17,16 @@ Rules:
 5. A request is given up for a retry only if nothing explains the wait (`ResponseWait`).
 6. Other threads can borrow an idle connection (`borrowed_connection.py`). Every use on the event loop first
    takes it back with `recall`.
+7. A request that finds no free stream is held back (`stream_quotas.py`), and counts as written.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast, get_args
 
 from raftq.client.transport.borrowed_connection import BorrowedConnection, ReturnedConnection
+from raftq.client.transport.stream_quotas import CLASS_OF_KIND, RequestClass, StreamQuota
 from raftq.client.transport.timeouts import AdaptiveTimeouts
 from raftq.client.transport.url import Address
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
@@ -34,7 +36,7 @@ from raftq.env.lent_socket import LentSocket
 from raftq.env.offload import offload
 from raftq.env.process import drop_inherited, never_finalize
 from raftq.env.streams import write, write_vectors
-from raftq.errors import Busy, ConnectionFailed, ProtocolError, RaftqError, Timeout, TlsError
+from raftq.errors import ConnectionFailed, ProtocolError, RaftqError, Timeout, TlsError
 from raftq.ids import ClusterId
 from raftq.limits import MAX_ANSWER_BYTES
 from raftq.security.scram import ClientExchange
@@ -166,6 +168,12 @@ class Connection(asyncio.BufferedProtocol):
         self._wire = ClientEnd()  # Frames the requests, and has the kind of each open stream.
         self._corked: list[Buffer] = []
         self._callbacks: dict[int, Callback] = {}
+        self.quotas: dict[RequestClass, StreamQuota] = {
+            name: StreamQuota() for name in get_args(RequestClass)
+        }
+        self._quota_of_stream: dict[int, StreamQuota] = {}
+        self._has_new_settles = False
+        """Whether a SETTLE was sent since the last `hurry`."""
         self._due: set[int] = set()
         """The streams of receives and reads that no longer wait for messages, or never did."""
         self._transport: Transport | None = None
@@ -194,25 +202,38 @@ class Connection(asyncio.BufferedProtocol):
 
     # --- Requests ----------------------------------------------------------------------------
 
-    def send(self, kind: int, parts: list[Buffer] | tuple[Buffer, ...], callback: Callback) -> int:
+    @property
+    def takes_long_poll(self) -> bool:
+        """Whether a long poll would be written at once."""
+        return self.is_open and self.quotas["long poll"].free > 0
+
+    def send(
+        self,
+        kind: int,
+        parts: list[Buffer] | tuple[Buffer, ...],
+        callback: Callback,
+        request_class: RequestClass | None = None,
+    ) -> int:
         """Send one request and return its stream. `callback` is called with the response or error.
 
-        Raises: ConnectionFailed, Busy; both mean that nothing was sent.
+        Raises: ConnectionFailed, which means that nothing was sent.
         """
         if self._lent is not None:
             self.recall()
         if not self.is_open or self._transport is None:
             raise ConnectionFailed(f"the connection to {self.address} is closed")
-        if self._wire.is_full:
-            raise Busy(f"too many requests are in flight to {self.address}", retry_after=0.01)
         stream, vectors = self._wire.request(kind, *parts)
         self._callbacks[stream] = callback
-        if kind == FrameKind.RECEIVE:
+        self._has_new_settles |= kind == FrameKind.SETTLE
+        quota = self._quota_of_stream[stream] = self.quotas[request_class or CLASS_OF_KIND[kind]]
+        if not quota.free:
+            quota.held[stream] = vectors
+        elif kind == FrameKind.RECEIVE:
+            quota.free -= 1
             # An ack made in the same loop iteration then shares its write, and so its log entry.
-            if not self._corked:
-                asyncio.get_running_loop().call_soon(self._uncork)
-            self._corked += vectors
+            self._write_soon(vectors)
         else:
+            quota.free -= 1
             self._write(vectors)
         if not self._is_ticking_fast and kind not in CANCELLABLE:  # Those may be long polls.
             self._arm(is_waiting=True)
@@ -224,11 +245,32 @@ class Connection(asyncio.BufferedProtocol):
 
     def cancel(self, stream: int) -> None:
         """Ask the node to respond to a waiting request now. The response still arrives."""
-        if self.is_open:
-            vectors = self._wire.cancel(stream)
-            if vectors:
+        if self.is_open and (vectors := self._wire.cancel(stream)):
+            held = self._quota_of_stream[stream].held
+            if stream in held:
+                held[stream] += vectors
+            else:
                 self._write(vectors)
                 self.expect_promptly(stream)
+
+    def _withdraw(self, stream: int) -> bool:
+        """Forget a request if it is still held back, and return whether it was."""
+        if self._quota_of_stream[stream].held.pop(stream, None) is None:
+            return False
+        del self._quota_of_stream[stream], self._callbacks[stream], self._wire.streams[stream]
+        return True
+
+    def _end_stream(self, stream: int) -> Callback:
+        """Give an answered request's stream to the next of its class, and return the request's callback."""
+        quota = self._quota_of_stream.pop(stream, None)  # A HELLO has none.
+        if quota is not None and quota.held:
+            _, vectors = quota.held.popitem(last=False)
+            self._write_soon(vectors)
+            # A retry would only join the end of the queue.
+            self.watchdog.excused_at = self._loop.time()
+        elif quota is not None:
+            quota.free += 1
+        return self._callbacks.pop(stream)
 
     def expect_promptly(self, stream: int) -> None:
         """Note that this receive or read no longer waits for messages, so that a silent node is soon given up."""
@@ -248,8 +290,9 @@ class Connection(asyncio.BufferedProtocol):
 
     def hurry(self) -> None:
         """Ask the node to commit the acks that it has deferred to a later log entry."""
-        if self.is_open and (vectors := self._wire.hurry()):
+        if self.is_open and self._has_new_settles and (vectors := self._wire.hurry()):
             self._write(vectors)
+        self._has_new_settles = False
 
     async def request(
         self,
@@ -258,16 +301,16 @@ class Connection(asyncio.BufferedProtocol):
         seconds: float,
         *,
         is_patient: bool = False,
-        is_cancellable: bool = False,
+        request_class: RequestClass | None = None,
     ) -> Frame:
         """Send one request and wait for its reply, for at most `seconds` (rule 5).
 
-        If the wait ends first, a receive or read is cancelled, and so is a request that `is_cancellable`.
+        If the wait ends first, a receive or read is cancelled, and so is any other fetch.
 
         Raises: Timeout (unknown), ConnectionFailed, NotLeader, Moved, or the error that came back.
         """
         future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
-        stream = self.send(kind, parts, partial(resolve, future))
+        stream = self.send(kind, parts, partial(resolve, future), request_class)
         try:
             attempt = ResponseWait(self, future, seconds, is_patient=is_patient)
             return await attempt.response(is_timed=kind != FrameKind.READ)
@@ -276,7 +319,8 @@ class Connection(asyncio.BufferedProtocol):
                 raise  # The node's own Timeout, which is a TimeoutError as well.
             raise Timeout(f"{self.node} at {self.address} did not respond in time") from error
         finally:
-            if stream in self._callbacks and (is_cancellable or kind in CANCELLABLE):
+            is_in_flight = stream in self._callbacks and not self._withdraw(stream)
+            if is_in_flight and (request_class == "fetch" or kind in CANCELLABLE):
                 self.cancel(stream)
 
     async def control(
@@ -287,7 +331,11 @@ class Connection(asyncio.BufferedProtocol):
         is_lease = values["do"] == ops.LEASE.name
         body = cbor.encode(values)
         frame = await self.request(
-            FrameKind.CONTROL, [body], seconds, is_patient=is_patient, is_cancellable=is_lease
+            FrameKind.CONTROL,
+            [body],
+            seconds,
+            is_patient=is_patient,
+            request_class="fetch" if is_lease else "control",
         )
         return cast("ops.Reply", cbor.decode(frame.body, max_bytes=MAX_ANSWER_BYTES))
 
@@ -422,6 +470,8 @@ class Connection(asyncio.BufferedProtocol):
             del self._wire.streams[borrowed.stream]
         else:
             self._callbacks[borrowed.stream] = callback
+            quota = self._quota_of_stream[borrowed.stream] = self.quotas["write"]
+            quota.free -= 1
             self._arm(is_waiting=True)
         if returned.is_broken:
             self.abort()
@@ -476,6 +526,8 @@ class Connection(asyncio.BufferedProtocol):
             self.timeouts.responses.discard(self.watchdog.responses)
         if isinstance(exc, TlsError):
             self._reason = TlsError(f"TLS handshake with {self.address} failed: {exc}")
+        for quota in self.quotas.values():
+            quota.held.clear()
         callbacks, self._callbacks = self._callbacks, {}
         for callback in callbacks.values():
             callback(self._failure(exc))
@@ -502,14 +554,14 @@ class Connection(asyncio.BufferedProtocol):
             if stream:
                 # Before the callback, which may send here again.
                 self._is_spare |= isinstance(error, NotLeader) and len(self._callbacks) == 1
-                self._callbacks.pop(stream)(error)
+                self._end_stream(stream)(error)
             elif isinstance(error, ProtocolError) and "not finished in time" in str(error):
                 # This process was paused, or its link was. Another connection may work.
                 self._reason = ConnectionFailed(f"{self.address} closed the connection: {error}")
             elif isinstance(error, RaftqError):
                 self._reason = error
         elif kind != FrameKind.PONG:
-            self._callbacks.pop(stream)(frame)
+            self._end_stream(stream)(frame)
         elif len(frame.body):
             self.watchdog.reported(self._loop.time(), decode_progress(frame.body))
         elif self.is_open:
@@ -521,6 +573,11 @@ class Connection(asyncio.BufferedProtocol):
         self.watchdog.pinged(now)
         seconds = self.timeouts.slow_round_trip(now) if handshake.PROGRESS in self.features else 0
         self._write([ping_frame(int(min(seconds, 60) * 1_000)) if seconds else PING])
+
+    def _write_soon(self, vectors: list[Buffer]) -> None:
+        if not self._corked:
+            self._loop.call_soon(self._uncork)
+        self._corked += vectors
 
     def _uncork(self) -> None:
         if self._corked and self.is_open:

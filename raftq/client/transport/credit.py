@@ -5,14 +5,19 @@ commands may be at most SESSION_REPLIES apart. A waiting receive keeps its numbe
 session wait at once, and one that has fallen `AGE_MAX` numbers behind is revoked before it blocks others.
 """
 
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
+from raftq.client.transport.stream_quotas import STREAMS_PER_CLASS
 from raftq.ids import QueueId
 from raftq.limits import SESSION_REPLIES
 
 CREDITS_MAX: Final = SESSION_REPLIES // 4
 AGE_MAX: Final = SESSION_REPLIES - CREDITS_MAX
+
+CLIENT_CREDITS_MAX: Final = STREAMS_PER_CLASS * 3 // 4
+"""For all sessions together. Credits count as fetches, and must leave streams for those that do not wait."""
 
 _RENEWED_MAX: Final = 4
 """With more credits than this, renewing the old ones would cost more than it saves."""
@@ -45,31 +50,34 @@ class ReceiveCredit:
 class SessionCredits:
     """The waiting receives of one session, and the consumers that are queued to start one."""
 
-    def __init__(self) -> None:
+    def __init__(self, of_client: set[ReceiveCredit]) -> None:
+        self._of_client = of_client  # Shared by all its sessions.
         self._given: dict[ReceiveCredit, None] = {}
-        self._queued: dict[Subscription, dict[Callable[[], None], None]] = {}
+        self._queued: dict[Subscription, OrderedDict[Callable[[], None], None]] = {}
 
     def add(self, subscription: Subscription, wait_us: int) -> ReceiveCredit | None:
-        """Return a new credit, which must be removed later, or None if the session has too many."""
-        if len(self._given) >= CREDITS_MAX:
+        """Return a new credit, which must be removed later, or None if there are too many."""
+        if len(self._given) >= CREDITS_MAX or len(self._of_client) >= CLIENT_CREDITS_MAX:
             return None
         credit = ReceiveCredit(subscription, wait_us)
         self._given[credit] = None
+        self._of_client.add(credit)
         return credit
 
     def remove(self, credit: ReceiveCredit) -> None:
         """Remove the credit, and let the next queued consumer of the same subscription start one."""
         self._given.pop(credit, None)
+        self._of_client.discard(credit)
         if queued := self._queued.get(credit.subscription):
             offer = next(iter(queued))
             self.dequeue(credit.subscription, offer)
             offer()
 
     def enqueue(self, subscription: Subscription, offer: Callable[[], None]) -> None:
-        self._queued.setdefault(subscription, {})[offer] = None
+        self._queued.setdefault(subscription, OrderedDict())[offer] = None
 
     def dequeue(self, subscription: Subscription, offer: Callable[[], None]) -> None:
-        queued = self._queued.get(subscription, {})
+        queued = self._queued.get(subscription, OrderedDict())
         queued.pop(offer, None)
         if not queued:
             self._queued.pop(subscription, None)

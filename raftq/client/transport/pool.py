@@ -2,7 +2,7 @@
 
 Rules:
 
-1. There is one connection per address, shared by all callers. No caller waits for it beyond its own
+1. There is one main connection per address, shared by all callers. No caller waits for it beyond its own
    timeout, or for a silent node while another one may respond.
 2. An address that refused or could not serve a request is avoided briefly, if there is another one.
 3. Queue, group and session ids are valid in one cluster only. The first cluster id seen is pinned,
@@ -13,6 +13,7 @@ Rules:
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 from raftq.client.ledger import LedgerWriter
@@ -23,6 +24,7 @@ from raftq.client.transport.credentials import CredentialLogins
 from raftq.client.transport.discovery import RouteDiscovery
 from raftq.client.transport.misuse import closed_error, forked_error, wrong_loop_error
 from raftq.client.transport.outage_notice import OutageNotice
+from raftq.client.transport.overflow import OverflowConnections
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.timeouts import AdaptiveTimeouts
 from raftq.client.transport.tls import is_certificate_date_error, network_for
@@ -129,6 +131,7 @@ class ConnectionPool(ABC):
             else CredentialLogins(servers.provider, servers.user, outside.clock)
         )
         self._connections: dict[Address, Connection] = {}
+        self._overflows: dict[Connection, OverflowConnections] = {}
         self._opening: dict[Address, asyncio.Task[Connection]] = {}
         self._avoid_until: dict[Address, int] = {}
         self._leaderless_until: dict[Address, int] = {}
@@ -319,6 +322,23 @@ class ConnectionPool(ABC):
             raise failures[0]
         return found
 
+    async def for_long_poll(self, main: Connection, seconds: float) -> Connection:
+        """Return the connection on which to send a long poll to the node of `main`. Send it without suspending."""
+        if main.takes_long_poll or not main.is_open:
+            return main
+        if main not in self._overflows:
+            dial = partial(self._log_in, main.address, lambda: None)
+            self._overflows[main] = OverflowConnections(main, dial)
+        return await self._overflows[main].get(seconds)
+
+    def _overflow_connections(self) -> list[Connection]:
+        return [each for overflow in self._overflows.values() for each in overflow.connections]
+
+    def _close_overflows(self) -> None:
+        """Close the overflow connections of each main connection that is closed."""
+        for main in [each for each in self._overflows if not each.is_open]:
+            self._overflows.pop(main).close()
+
     def _shuffled(self, addresses: list[Address]) -> list[Address]:
         left = list(addresses)
         return [left.pop(self.outside.entropy.below(len(left))) for _ in addresses]
@@ -395,11 +415,9 @@ class ConnectionPool(ABC):
         if not task.cancelled():
             task.exception()  # Mark it as retrieved, in case no caller is waiting.
 
-    async def _connect(self, address: Address) -> Connection:
-        known = self._connections.get(address)
-        if known is not None and known.is_open:
-            return known
-        mismatches, is_new = self._mismatches.pop(address, 0), not self._is_agreed
+    async def _log_in(self, address: Address, on_lost: Callable[[], None]) -> Connection:
+        """Open a new connection. Raises: RaftqError."""
+        is_new = not self._is_agreed
 
         async def connect(user: str | None, secret: str | None) -> Connection:
             hello = self._hello._replace(user=user)
@@ -409,17 +427,28 @@ class ConnectionPool(ABC):
                 self._network,
                 address,
                 hello,
-                lambda: self._lost(address),
+                on_lost,
                 lambda cluster: self._pin(address, cluster, is_new=is_new),
                 secret,
                 self.timeouts,
             )
 
+        if self._logins is None:
+            connection = await connect(self._servers.user, self._servers.secret)
+        else:
+            connection = await self._logins.log_in(connect)
+        if self.is_closed:  # The application's credentials function can swallow a cancellation.
+            connection.abort()
+            raise self.closed_error()
+        return connection
+
+    async def _connect(self, address: Address) -> Connection:
+        known = self._connections.get(address)
+        if known is not None and known.is_open:
+            return known
+        mismatches = self._mismatches.pop(address, 0)
         try:
-            if self._logins is None:
-                connection = await connect(self._servers.user, self._servers.secret)
-            else:
-                connection = await self._logins.log_in(connect)
+            connection = await self._log_in(address, partial(self._lost, address))
         except RaftqError as error:
             if isinstance(error, ClusterMismatch | TlsError) and not is_certificate_date_error(
                 error
@@ -476,10 +505,11 @@ class ConnectionPool(ABC):
 
     def _probe(self) -> None:
         self._discovery.invalidate()  # The next poll finds out if an idle connection's node is the silent one.
-        for connection in self._connections.values():
+        for connection in (*self._connections.values(), *self._overflow_connections()):
             connection.probe()
 
     def _lost(self, address: Address) -> None:
+        self._close_overflows()
         connection = self._connections.get(address)
         if connection is not None and not connection.is_open:
             del self._connections[address]
@@ -513,11 +543,16 @@ class ConnectionPool(ABC):
         for connection in (*self._connections.values(), *self._draining):
             connection.close(goodbye=goodbye)
         self._connections.clear()
+        self._close_overflows()
         # Yield once, so that the goodbyes are written before the loop may be closed.
         await asyncio.sleep(0)
 
     def drop_after_fork(self) -> None:
         """In a forked child: refuse all calls, and leave the connections to the parent."""
         self.is_closed, self.closed_error = True, forked_error
-        for connection in (*self._connections.values(), *self._draining):
+        for connection in (
+            *self._connections.values(),
+            *self._draining,
+            *self._overflow_connections(),
+        ):
             connection.drop_after_fork()

@@ -28,6 +28,7 @@ Rules:
    could still succeed. If there may be such an attempt, the session attaches again, which fences it, and
    retries once more. A refusal can be a verdict only if the group first looks for earlier attempts.
 10. A receive that holds up an ack gives up its number, and starts again (`displacing.py`).
+11. A freed number wakes one command. Receives and writes take turns, so that neither waits for all of the others.
 """
 
 import asyncio
@@ -46,6 +47,7 @@ from raftq.client.transport.in_transit import ReceiveInTransit
 from raftq.client.transport.response import PromptResponse
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
+from raftq.client.transport.wait_queue import TimedSemaphore, WaitQueue
 from raftq.env import Buffer
 from raftq.errors import (
     Busy,
@@ -103,20 +105,24 @@ class GroupSession:
     """One session in one group. Commands are retried until their deadline."""
 
     def __init__(
-        self, router: Router, group: GroupId, reattached: Callable[[], None] = lambda: None
+        self,
+        router: Router,
+        group: GroupId,
+        reattached: Callable[[], None],
+        client_credits: set[ReceiveCredit],
     ) -> None:
         self.group = group
         self._reattached = reattached
         self.id = SessionId(0)
         """0 until it is opened."""
         self.former_ids = deque[SessionId](maxlen=FORMER_SESSIONS_MAX)
-        self.credits = SessionCredits()
+        self.credits = SessionCredits(client_credits)
         self.failed_receives = 0
         """Receives that ended without a response. Each may have left messages to requeue."""
         self._router = router
         self._attachment = 0
         self._connection: Connection | None = None
-        self._attaching = asyncio.Lock()
+        self._attaching = TimedSemaphore(1)
         self._number = 0
         self._outstanding: dict[int, int] = {}
         """Each number that awaits a response, ascending, with the highest delivery id seen before it."""
@@ -124,7 +130,10 @@ class GroupSession:
         self._in_transit: dict[int, ReceiveInTransit] = {}
         """The outstanding receives, by number."""
         self._sent_receives = SentReceives(lambda: self._number)
-        self._waiting_for_number: list[asyncio.Future[None]] = []
+        self._waiting_receives = WaitQueue()
+        self._waiting_writes = WaitQueue()
+        self._turns = deque((self._waiting_writes, self._waiting_receives))
+        """The commands that wait for a number. The first queue gets the next one."""
         self._highest = 0
         self._seen: dict[int, None] = {}
         self._orphans: dict[int, tuple[QueueId, str, list[SettleItem]]] = {}
@@ -294,7 +303,8 @@ class GroupSession:
                     else:
                         connection = await self._attached(deadline)
                     if not number:
-                        number, session = await self._reserve(is_receive=late is not None), self.id
+                        number = await self._reserve(deadline, is_receive=late is not None)
+                        session = self.id
                         if credit is not None:
                             credit.number = number
                         continue  # The connection may have broken while waiting for a number.
@@ -336,7 +346,9 @@ class GroupSession:
         finally:
             if uncertain:
                 self._abandon(number, late)
-            if number and number not in self._abandoned:
+            if not number:
+                self._wake_waiters()  # It may have been woken in place of another.
+            elif number not in self._abandoned:
                 self._finished(number)
 
     def _accept_verdict(
@@ -491,7 +503,9 @@ class GroupSession:
         mine = self._connection
         if mine is not None and mine.is_open and mine is self._router.open_to(self.group):
             return mine
-        await self._lock_attaching(deadline)
+        # The holder may have a later deadline.
+        if not await self._attaching.acquire(deadline.left() + _LOCK_GRACE_SECONDS):
+            raise ConnectionFailed(f"the leader of group {self.group} did not respond")
         try:
             connection = await self._router.to_leader(self.group, deadline.left())
             if connection is not self._connection:
@@ -516,15 +530,6 @@ class GroupSession:
         is_attached = self._connection is not None and self._connection.is_open
         if self._highest and not (is_attached or self._router.is_closed):
             self._in_background(attach())
-
-    async def _lock_attaching(self, deadline: RetryDeadline) -> None:
-        """Acquire the lock within this command's deadline. Its holder may have a later one."""
-        seconds = deadline.left() + _LOCK_GRACE_SECONDS if self._attaching.locked() else None
-        try:
-            async with asyncio.timeout(seconds):
-                await self._attaching.acquire()
-        except TimeoutError:
-            raise ConnectionFailed(f"the leader of group {self.group} did not respond") from None
 
     async def _attach(self, connection: Connection, deadline: RetryDeadline) -> None:
         seconds = deadline.left()
@@ -575,20 +580,24 @@ class GroupSession:
         first = next(iter(self._outstanding), None)
         return first in self._abandoned and self._number + 1 - (first or 0) >= SESSION_REPLIES
 
-    def _is_window_full(self) -> bool:
-        first = next(iter(self._outstanding), None)
-        return first is not None and self._number + 1 - first >= SESSION_REPLIES
+    def _free_numbers(self) -> int:
+        """Return how many numbers are in the window, and neither used nor kept for a woken command."""
+        following = self._number + 1
+        used = following - next(iter(self._outstanding), following)
+        return SESSION_REPLIES - used - self._waiting_receives.woken - self._waiting_writes.woken
 
-    async def _reserve(self, *, is_receive: bool) -> int:
-        """Return the next number, or 0 if the session must attach again first."""
-        if self._is_window_full():
+    async def _reserve(self, deadline: RetryDeadline, *, is_receive: bool) -> int:
+        """Return the next number, or 0 if the session must attach again first. Raises: Timeout (not_applied)."""
+        while self._free_numbers() <= 0:
+            if self._is_stuck():
+                return 0
+            waiting = self._waiting_receives if is_receive else self._waiting_writes
             with nullcontext() if is_receive else self._sent_receives.blocking_ack():
-                while self._is_window_full():
-                    future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-                    self._waiting_for_number.append(future)
-                    await future
-                    if self._is_stuck():
-                        return 0
+                if not await waiting.wait(deadline.left() + _LOCK_GRACE_SECONDS):
+                    problem = (
+                        f"group {self.group} has not responded to this client's earlier requests"
+                    )
+                    raise Timeout(problem, outcome="not_applied")
         self._number += 1
         self._outstanding[self._number] = self._highest
         self.credits.numbered(self._number)
@@ -598,19 +607,18 @@ class GroupSession:
         self._outstanding.pop(number, None)
         self._in_transit.pop(number, None)
         # An attach in flight may list recent deliveries.
-        if len(self._seen) > _SEEN_MAX and not self._attaching.locked():
+        if len(self._seen) > _SEEN_MAX and not self._attaching.holders:
             oldest_needed = min(self._outstanding.values(), default=self._highest)
             self._seen = {each: None for each in self._seen if each > oldest_needed}
-        if self._waiting_for_number:
-            self._wake_waiters()
+        self._wake_waiters()
         if self._orphans:
             self._requeue_orphans()
 
     def _wake_waiters(self) -> None:
-        waiting, self._waiting_for_number = self._waiting_for_number, []
-        for future in waiting:
-            if not future.done():
-                future.set_result(None)
+        """Wake a command for each free number, or a single one to attach a session that is stuck."""
+        while any(self._turns) and self._free_numbers() + int(self._is_stuck()) > 0:
+            self._turns[0].wake(1)
+            self._turns.rotate()
 
     def _abandon(self, number: int, late: tuple[QueueId, str] | None) -> None:
         """Mark a receive whose caller has stopped waiting, but whose response may bring a delivery."""
@@ -719,6 +727,7 @@ class Sessions:
 
     def __init__(self, router: Router) -> None:
         self._router = router
+        self._credits: set[ReceiveCredit] = set()
         self.by_group: dict[GroupId, GroupSession] = {}
         self.reattached: dict[Callable[[], None], None] = {}
         """Called after a reconnect, in which a session may have lost deliveries."""
@@ -730,7 +739,7 @@ class Sessions:
         session = self.by_group.get(group)
         if session is None:
             session = self.by_group[group] = GroupSession(
-                self._router, group, self._notify_reattached
+                self._router, group, self._notify_reattached, self._credits
             )
         return session
 

@@ -1,0 +1,71 @@
+"""Opens further connections to a node, for the long polls that do not fit on the main one.
+
+A long poll must not wait for another's stream: that one may wait on an empty queue while its own has messages.
+
+Rules:
+
+1. An overflow connection carries only long polls that need no session. It closes once it is idle, and
+   with the main connection.
+2. If the node refuses one, long polls queue on the main connection for `REFUSED_SECONDS`. They are then
+   late, but neither fail nor flood the node with logins.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from raftq.client.transport.connection import Connection
+from raftq.client.transport.wait_queue import WaitQueue
+from raftq.errors import RaftqError
+from raftq.limits import MAX_STREAMS
+
+REFUSED_SECONDS: Final = 1.0
+
+
+class OverflowConnections:
+    """The overflow connections of one main connection."""
+
+    def __init__(self, main: Connection, dial: Callable[[], Awaitable[Connection]]) -> None:
+        self.connections: list[Connection] = []
+        self._main = main
+        self._dial = dial
+        self._loop = asyncio.get_running_loop()
+        self._waiters = WaitQueue()
+        self._opening: asyncio.Task[None] | None = None
+        self._refused_until = self._loop.time()
+
+    async def get(self, seconds: float) -> Connection:
+        """Return a connection that takes a long poll now, or the main one if none is found in `seconds`."""
+        until = self._loop.time() + seconds
+        while self._main.is_open:
+            for connection in reversed(self.connections):
+                if connection.takes_long_poll:
+                    return connection
+            if self._loop.time() < self._refused_until:
+                break
+            if self._opening is None or self._opening.done():
+                self._opening = self._loop.create_task(self._open())
+            if not await self._waiters.wait(until - self._loop.time()):
+                break
+        return self._main
+
+    async def _open(self) -> None:
+        while self._waiters:
+            try:
+                connection = await self._dial()
+            except RaftqError:
+                self._refused_until = self._loop.time() + REFUSED_SECONDS
+                self._waiters.wake(len(self._waiters))
+                return
+            connection.close_when_idle = True
+            connection.quotas["long poll"].free = MAX_STREAMS
+            self.connections = [each for each in (*self.connections, connection) if each.is_open]
+            self._waiters.wake(MAX_STREAMS)
+
+    def close(self) -> None:
+        """Call this once the main connection is closed."""
+        if self._opening is not None:
+            self._opening.cancel()
+        for connection in self.connections:
+            connection.abort()
+        self._waiters.wake(len(self._waiters))
