@@ -7,11 +7,11 @@ start again with new numbers.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Final
 
 from raftq.client.transport.credit import AGE_MAX
+from raftq.client.transport.wait_queue import WaitQueue
 
 GRACE_SECONDS: Final = 0.05
 """A busy session fills its window often, and only briefly. Its receives are left alone."""
@@ -24,11 +24,11 @@ class Displaced(Exception):
 class SentReceives:
     """The receives of one session that await their responses. Long polls are limited by `credit.py` instead."""
 
-    def __init__(self, last_number: Callable[[], int]) -> None:
+    def __init__(self, last_number: Callable[[], int], blocked_acks: WaitQueue) -> None:
         self._last_number = last_number
         self._cancels: dict[int, Callable[[], None]] = {}
         """By command number, the function that cancels each receive that has not been displaced."""
-        self._blocked_acks = 0
+        self._blocked_acks = blocked_acks
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, number: int, cancel: Callable[[], None]) -> None:
@@ -41,25 +41,21 @@ class SentReceives:
         """Return whether the receive was displaced. Call this between `add` and `remove`."""
         return number not in self._cancels
 
-    @contextmanager
-    def blocking_ack(self) -> Iterator[None]:
-        """Displace receives for as long as the caller waits for a number."""
-        self._blocked_acks += 1
+    def displace_later(self) -> None:
+        """Displace receives after the grace period, and again for as long as acks wait for numbers."""
         if self._timer is None:
-            self._displace_later()
-        try:
-            yield
-        finally:
-            self._blocked_acks -= 1
-            if not self._blocked_acks and self._timer is not None:
-                self._timer.cancel()
-                self._timer = None
+            self._timer = asyncio.get_running_loop().call_later(GRACE_SECONDS, self._displace)
 
-    def _displace_later(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(GRACE_SECONDS, self._displace)
+    def stop_if_unblocked(self) -> None:
+        if self._timer is not None and not self._blocked_acks:
+            self._timer.cancel()
+            self._timer = None
 
     def _displace(self) -> None:
-        self._displace_later()
+        self._timer = None
+        if not self._blocked_acks:
+            return
+        self.displace_later()
         newest = self._last_number() - AGE_MAX
         for number in [each for each in self._cancels if each <= newest]:
             cancel = self._cancels.pop(number)

@@ -34,7 +34,7 @@ Rules:
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -129,9 +129,9 @@ class GroupSession:
         self._abandoned: list[int] = []
         self._in_transit: dict[int, ReceiveInTransit] = {}
         """The outstanding receives, by number."""
-        self._sent_receives = SentReceives(lambda: self._number)
         self._waiting_receives = WaitQueue()
         self._waiting_writes = WaitQueue()
+        self._sent_receives = SentReceives(lambda: self._number, self._waiting_writes)
         self._turns = deque((self._waiting_writes, self._waiting_receives))
         """The commands that wait for a number. The first queue gets the next one."""
         self._highest = 0
@@ -592,12 +592,12 @@ class GroupSession:
             if self._is_stuck():
                 return 0
             waiting = self._waiting_receives if is_receive else self._waiting_writes
-            with nullcontext() if is_receive else self._sent_receives.blocking_ack():
-                if not await waiting.wait(deadline.left() + _LOCK_GRACE_SECONDS):
-                    problem = (
-                        f"group {self.group} has not responded to this client's earlier requests"
-                    )
-                    raise Timeout(problem, outcome="not_applied")
+            if not is_receive:
+                self._sent_receives.displace_later()
+            if not await waiting.wait(deadline.left() + _LOCK_GRACE_SECONDS):
+                problem = f"group {self.group} has not responded to this client's earlier requests"
+                raise Timeout(problem, outcome="not_applied")
+            self._sent_receives.stop_if_unblocked()
         self._number += 1
         self._outstanding[self._number] = self._highest
         self.credits.numbered(self._number)

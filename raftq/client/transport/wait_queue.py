@@ -5,6 +5,23 @@ The locks of asyncio search their waiters whenever one is cancelled, and its eve
 
 import asyncio
 from collections import OrderedDict
+from typing import Final
+
+_SLACK_SECONDS: Final = 0.02
+"""A timeout is late by at most this, so that the waiters of a burst can share a timer."""
+
+
+class _SharedTimeout:
+    def __init__(self, due: float) -> None:
+        self.due = due
+        self.waiters: dict[asyncio.Future[bool], None] = {}
+        self.timer = asyncio.get_running_loop().call_at(due, self._expire)
+
+    def _expire(self) -> None:
+        for waiter in self.waiters:
+            if not waiter.done():
+                waiter.set_result(False)
+        self.waiters.clear()
 
 
 class WaitQueue:
@@ -12,6 +29,7 @@ class WaitQueue:
 
     def __init__(self) -> None:
         self._waiters = OrderedDict[asyncio.Future[bool], None]()
+        self._last_timeout: _SharedTimeout | None = None
         self.woken = 0
         """The tasks that were woken and have not run yet. What they were woken for is not free for others."""
 
@@ -26,14 +44,23 @@ class WaitQueue:
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[bool] = loop.create_future()
         self._waiters[waiter] = None
-        timer = loop.call_later(seconds, _time_out, waiter)
+        timeout = self._timeout_at(loop.time() + seconds)
+        timeout.waiters[waiter] = None
         try:
             return await waiter
         finally:
-            timer.cancel()
+            timeout.waiters.pop(waiter, None)
+            if not timeout.waiters:
+                timeout.timer.cancel()
             self._waiters.pop(waiter, None)
             if waiter.done() and not waiter.cancelled() and waiter.result():
                 self.woken -= 1
+
+    def _timeout_at(self, due: float) -> _SharedTimeout:
+        timeout = self._last_timeout
+        if timeout is None or not timeout.waiters or not due <= timeout.due <= due + _SLACK_SECONDS:
+            timeout = self._last_timeout = _SharedTimeout(due + _SLACK_SECONDS)
+        return timeout
 
     def wake(self, count: int) -> None:
         """Wake up to `count` tasks."""
@@ -43,11 +70,6 @@ class WaitQueue:
                 waiter.set_result(True)
                 self.woken += 1
                 count -= 1
-
-
-def _time_out(waiter: asyncio.Future[bool]) -> None:
-    if not waiter.done():
-        waiter.set_result(False)
 
 
 class TimedSemaphore:
