@@ -1,17 +1,55 @@
 """The public dataclasses that a client's administration methods return, such as `describe_queue`."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeVar
 
 from raftq.batch import HeaderValue
 from raftq.client.compat.pickles import added_fields
 from raftq.client.options import QueueOptions, public_options
 from raftq.client.ports import SECOND_US
+from raftq.errors import NoQuorum
 from raftq.filters import FilterValue
-from raftq.wire.operations import StoredConfig
+from raftq.wire.operations import Freshness, StoredConfig
 
 DEFAULT_SUBSCRIPTION: Final = "default"
+
+POSSIBLY_INCOMPLETE: Final = (
+    "the list of queues is possibly incomplete, because the node cannot reach a quorum of the "
+    "metadata group; see `raftq cluster status`"
+)
+
+_Item = TypeVar("_Item")
+
+
+class Listing(list[_Item]):
+    """A list from the cluster's metadata.
+
+    Attributes:
+        possibly_incomplete: No node could confirm that its metadata is current, so the list may lack
+            new items and have deleted ones. Nodes up to release 0.8.0 never report this.
+    """
+
+    def __init__(self, items: Iterable[_Item] = (), *, possibly_incomplete: bool = False) -> None:
+        super().__init__(items)
+        self.possibly_incomplete = possibly_incomplete
+
+    def add_page(self, items: Iterable[_Item], page: Freshness) -> None:
+        """Internal: append the items of a node's response."""
+        self.extend(items)
+        self.possibly_incomplete |= page.get("unconfirmed", False)
+
+
+def is_possibly_incomplete(items: object) -> bool:
+    """Whether this is a listing from metadata that may be stale."""
+    return isinstance(items, Listing) and items.possibly_incomplete
+
+
+def complete(items: list[_Item]) -> list[_Item]:
+    """Return a listing to a caller that draws conclusions from what it lacks. Raises: NoQuorum."""
+    if is_possibly_incomplete(items):
+        raise NoQuorum(POSSIBLY_INCOMPLETE, outcome="not_applied")
+    return items
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ from raftq.backoff import Backoff
 from raftq.client.administration import standbys
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
+from raftq.client.results import Listing
 from raftq.client.transport.routing import Router
 from raftq.errors import (
     ConnectionFailed,
@@ -175,7 +176,7 @@ class ClusterAdmin:
                 on_progress(move)
         return move
 
-    async def standbys(self, *, fresh: bool = True) -> list[StandbyStatus]:
+    async def standbys(self, *, fresh: bool = True) -> Listing[StandbyStatus]:
         """Return the standby queues with their lag, and those that were promoted. Any user may call it.
 
         Args:

@@ -51,6 +51,7 @@ from raftq.client.results import (
     DeadLetter,
     DeletedData,
     KeyBacklog,
+    Listing,
     MessageStatus,
     Outlook,
     PartitionDescription,
@@ -271,15 +272,22 @@ class Administration:
         await self._router.with_retries(attempt, self._seconds)
         self._router.forget(name)
 
-    async def list_queues(self) -> list[QueueSummary]:
-        """Return the queues on which the user has a permission."""
-        pages = await fetch_pages(self._call, ops.LIST_QUEUES())
-        return [_summary(queue) for page in pages for queue in page["queues"]]
+    async def list_queues(self) -> Listing[QueueSummary]:
+        """Return the queues on which the user has a permission.
 
-    async def queue_stats(self, name: str | None = None) -> list[QueueStats]:
+        The list has every queue that was created before the call, unless its attribute
+        `possibly_incomplete` is true, as it is while the metadata group has no quorum.
+        """
+        found: Listing[QueueSummary] = Listing()
+        for page in await fetch_pages(self._call, ops.LIST_QUEUES()):
+            found.add_page(map(_summary, page["queues"]), page)
+        return found
+
+    async def queue_stats(self, name: str | None = None) -> Listing[QueueStats]:
         """Return the depth, age, rates and consumers of queues and their subscriptions, sorted by name.
 
         A partition without a leader is counted in `unavailable_partitions` and raises no error.
+        The list has `possibly_incomplete`, as that of `list_queues` does.
 
         Args:
             name: One queue. By default, every queue on which the user has a permission.
@@ -291,21 +299,23 @@ class Administration:
         if any(queue.id is None for queue in found):
             configs = {each.name: each.config for each in await self.list_queues()}
             targets = {key: to for key, c in configs.items() if (to := c.get("dead_letter_queue"))}
-            found = with_dead_letter_links(found, targets)
+            found[:] = with_dead_letter_links(found, targets)
         known = {queue.name: queue for queue in found}
         if name is not None and (target := found[0].dead_letter_queue):
             with suppress(AccessDenied, QueueNotFound):
                 [known[target]] = await self._queue_stats(target)
-        return [with_dead_letter_depth(queue, known) for queue in found]
+        found[:] = [with_dead_letter_depth(queue, known) for queue in found]
+        return found
 
-    async def _queue_stats(self, name: str | None) -> list[QueueStats]:
+    async def _queue_stats(self, name: str | None) -> Listing[QueueStats]:
         after = None
-        found: list[QueueStats] = []
+        found: Listing[QueueStats] = Listing()
         while True:
             reply = await self._call(ops.QUEUE_STATS(name=name, after=after).without_nulls())
-            found += map(queue_stats_of, reply["queues"])
+            found.add_page(map(queue_stats_of, reply["queues"]), reply)
             if reply["next"] is None:
-                return sorted(found, key=lambda queue: queue.name)
+                found.sort(key=lambda queue: queue.name)
+                return found
             after = reply["next"]
 
     async def describe_queue(

@@ -10,6 +10,7 @@ from typing import Final
 from raftq import levels
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
+from raftq.client.results import Listing
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, ProtocolError, Timeout
 from raftq.text.plurals import counted
@@ -27,13 +28,15 @@ async def _call(router: Router, request: ops.Call[ops.Reply], seconds: float) ->
         raise older_nodes.too_old(levels.STANDBYS.requirement) from error
 
 
-async def list_standbys(router: Router, seconds: float, *, fresh: bool) -> list[ops.StandbyStatus]:
+async def list_standbys(
+    router: Router, seconds: float, *, fresh: bool
+) -> Listing[ops.StandbyStatus]:
     """Return all standby queues, in the order of their ids. Raises: UnsupportedVersion."""
-    rows: list[ops.StandbyStatus] = []
+    rows: Listing[ops.StandbyStatus] = Listing()
     after: int | None = -1
     while after is not None:
         page = await _call(router, ops.STANDBY_QUEUES(after=after, fresh=fresh), seconds)
-        rows += page["queues"]
+        rows.add_page(page["queues"], page)
         after = page["next"]
     return rows
 

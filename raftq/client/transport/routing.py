@@ -25,6 +25,7 @@ from raftq.client.transport.leaders import LeaderCache
 from raftq.client.transport.pool import SLOW_SECONDS, ConnectionPool
 from raftq.client.transport.queue_info import QueueInfo, SubscriptionList, queue_info
 from raftq.client.transport.retry import RetryDeadline
+from raftq.client.transport.shared_lookups import SharedLookups
 from raftq.client.transport.url import Address, Servers
 from raftq.env import Network
 from raftq.env.network import is_wildcard
@@ -37,6 +38,7 @@ from raftq.errors import (
     Throttled,
 )
 from raftq.ids import GroupId, QueueId
+from raftq.task_groups import cancel_all, start_task
 from raftq.wire import operations as ops
 from raftq.wire.control import check_queue_name
 from raftq.wire.errors import Moved, NotLeader, WireError
@@ -55,6 +57,9 @@ AVOID_SILENT_US: Final = 30_000_000
 
 QUEUE_CACHE_US: Final = 2_000_000
 """Using an older cache entry refreshes it in the background."""
+
+NO_CONFIRMATION_US: Final = 3_000_000
+"""After no node could confirm its metadata, the first response is accepted for this long."""
 
 
 class Router(ConnectionPool):
@@ -86,7 +91,10 @@ class Router(ConnectionPool):
         self._forwarded: dict[GroupId, None] = {}
         self._unchanged_lookups = 0
         self._lookup_timer: asyncio.TimerHandle | None = None
-        self._lookups: dict[asyncio.Task[None], None] = {}
+        self._lookups: dict[asyncio.Task[Any], None] = {}
+        self._from_any_node = SharedLookups(self, self._fetch_queue, self.in_background)
+        self._from_leader = SharedLookups(self, self._fetch_current_queue, self.in_background)
+        self._no_confirmation_until = 0
         self._queues_checked: dict[str, int] = {}
         self.queue_observers: dict[Callable[[QueueInfo], None], None] = {}
         """Called with the metadata of a queue that is new to the cache, or has other options."""
@@ -228,6 +236,7 @@ class Router(ConnectionPool):
         """Drop a queue's cached metadata, which turned out to be stale."""
         self._queues.pop(queue, None)
         self._queues_checked.pop(queue, None)
+        self._from_any_node.forget(queue)
 
     def free_queue(self, name: str, queue: QueueId) -> None:
         """Drop all that is cached of the queue with this id."""
@@ -271,28 +280,41 @@ class Router(ConnectionPool):
     async def locate(self, name: str, seconds: float) -> None:
         """Learn the queue's current placement from the metadata leader, if that responds in time."""
         with suppress(RaftqError):
-            request = ops.METADATA(queue=name, fresh=True)
-            self._learn(await self.call(request, min(seconds, self.allow(REFRESH_SECONDS))))
+            await self.current_queue(name, min(seconds, self.allow(REFRESH_SECONDS)))
 
     def refresh_soon(self, queue: str) -> None:
         """Refresh a cached queue in the background."""
-        known = self._queues.get(queue)
         self._queues_checked[queue] = self.outside.clock.monotonic()
+        self.in_background(self._refresh_queue(queue, self.allow(REFRESH_SECONDS)))
 
-        self.in_background(self._refresh_queue(queue, known, self.allow(REFRESH_SECONDS)))
-
-    async def _refresh_queue(self, name: str, known: QueueInfo | None, seconds: float) -> None:
+    async def _refresh_queue(self, name: str, seconds: float) -> None:
         # On failure, keep the cached entry; a request that uses it reports the error.
         with suppress(RaftqError):
-            reply = await self.call(ops.METADATA(queue=name), seconds)
-            # The queue may have been deleted meanwhile, and a lagging node would restore the entry.
-            if self._queues.get(name) is known:
-                self._learn(reply)
+            await self._from_any_node.get(name, seconds)
 
-    def in_background(self, request: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    async def _fetch_queue(self, name: str, seconds: float) -> QueueInfo:
+        before = self._queues.get(name)
+        reply = await self.call(ops.METADATA(queue=name), seconds)
+        known = self._queues.get(name)
+        found = _queue_in(reply, name)
+        # A late or stale response must not bring back the entry of a deleted queue. Ids ascend.
+        if known is None and before is not None:
+            return found
+        if known is not None:
+            is_overtaken = known is not before and found.id <= known.id
+            if is_overtaken or (reply.get("unconfirmed") and found.id < known.id):
+                return known
+        self._learn(reply)
+        return self._queues[name]
+
+    async def _fetch_current_queue(self, name: str, seconds: float) -> QueueInfo:
+        self._learn(await self.call(ops.METADATA(queue=name, fresh=True), seconds))
+        return self._queues[name]
+
+    def in_background(self, request: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         """Run a request until the client closes. Nobody has to collect a RaftqError of it."""
 
-        def ended(task: asyncio.Task[None]) -> None:
+        def ended(task: asyncio.Task[Result]) -> None:
             self._lookups.pop(task, None)
             with suppress(RaftqError, asyncio.CancelledError):
                 task.result()
@@ -304,10 +326,7 @@ class Router(ConnectionPool):
 
     async def current_queue(self, name: str, seconds: float) -> QueueInfo:
         """Fetch a queue's metadata with every change acknowledged before this call. It raises as `queue` does."""
-        self._learn(
-            await self.call(ops.METADATA(queue=check_queue_name(name), fresh=True), seconds)
-        )
-        return self._queues[name]
+        return await self._from_leader.get(check_queue_name(name), seconds)
 
     async def recent_queue(self, name: str, seconds: float) -> QueueInfo:
         """As `current_queue` if the metadata leader responds soon, and otherwise as `queue`."""
@@ -317,8 +336,8 @@ class Router(ConnectionPool):
         except RaftqError as error:
             if not error.retriable:
                 raise
-        if known := self._queues.get(name):
-            await self._refresh_queue(name, known, soon)
+        if name in self._queues:
+            await self._refresh_queue(name, soon)
         return await self.queue(name, seconds)
 
     async def queue(self, name: str, seconds: float, *, refresh: bool = False) -> QueueInfo:
@@ -333,21 +352,13 @@ class Router(ConnectionPool):
         if self.is_closed:
             raise self.closed_error()
         if refresh and name in self._queues:
-            await self._refresh_queue(
-                name, self._queues[name], min(seconds, self.allow_network(REFRESH_SECONDS))
-            )
+            await self._refresh_queue(name, min(seconds, self.allow_network(REFRESH_SECONDS)))
         known = self._queues.get(name)
         if known is not None:
             if self.outside.clock.monotonic() - self._queues_checked.get(name, 0) > QUEUE_CACHE_US:
                 self.refresh_soon(name)
             return known
-        check_queue_name(name)
-        reply = await self.call(ops.METADATA(queue=name), seconds)
-        self._learn(reply)
-        known = self._queues.get(name)
-        if known is None:
-            raise QueueNotFound(f"queue {name!r} does not exist; create it first")
-        return known
+        return await self._from_any_node.get(check_queue_name(name), seconds, accepts_older=True)
 
     async def call(
         self,
@@ -371,9 +382,48 @@ class Router(ConnectionPool):
             connection = await (
                 self.to_any(seconds) if group is None else self.to_leader(group, seconds)
             )
-            return await self._control(connection, request, deadline.left(), is_patient=is_patient)
+            reply = await self._control(connection, request, deadline.left(), is_patient=is_patient)
+            if reply.get("unconfirmed"):
+                return await self._ask_others(connection, request, deadline.left() / 2) or reply
+            return reply
 
         return await self.with_retries(attempt, seconds, group=group, no_retry=no_retry)
+
+    async def _ask_others(
+        self, asked: Connection, request: ops.Call[ops.Reply], seconds: float
+    ) -> ops.Reply | None:
+        """Return another node's response from confirmed metadata, because `asked` may be cut off.
+
+        Raises: QueueNotFound.
+        """
+        clock = self.outside.clock
+        if clock.monotonic() < self._no_confirmation_until:
+            return None
+        seconds = min(seconds, self.allow(SLOW_SECONDS))
+
+        async def ask(address: Address) -> ops.Reply:
+            return await self._control(await self.to_address(address, seconds), request, seconds)
+
+        if len(self._addresses) <= 1:
+            await self._fetch_metadata(asked)
+        addresses = dict.fromkeys([*self.node_addresses(), *self._servers.addresses])
+        tasks = [start_task(ask(each)) for each in addresses if each != asked.address]
+        ended: asyncio.Queue[asyncio.Future[ops.Reply]] = asyncio.Queue()
+        for task in tasks:
+            task.add_done_callback(ended.put_nowait)
+        try:
+            for _ in tasks:
+                task = await ended.get()
+                error = task.exception()
+                if isinstance(error, QueueNotFound):
+                    raise error
+                if error is None and not task.result().get("unconfirmed"):
+                    self._mark_leaderless(asked.address)
+                    return task.result()
+        finally:
+            await cancel_all(tasks)
+        self._no_confirmation_until = clock.monotonic() + NO_CONFIRMATION_US
+        return None
 
     async def with_retries(
         self,
@@ -448,3 +498,13 @@ class Router(ConnectionPool):
                         observer(info)
         except (KeyError, TypeError) as error:
             raise ProtocolError(f"malformed metadata: {error}") from error
+
+
+def _queue_in(reply: ops.Routes, name: str) -> QueueInfo:
+    try:
+        for queue in reply["queues"]:
+            if queue["name"] == name:
+                return queue_info(queue)
+    except (KeyError, TypeError) as error:
+        raise ProtocolError(f"malformed metadata: {error}") from error
+    raise QueueNotFound(f"queue {name!r} does not exist; create it first")

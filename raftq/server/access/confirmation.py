@@ -1,34 +1,14 @@
 """Bounds how stale a node's copy of the users and permissions can be when it checks a request.
 
-To confirm its copy, a node gets the metadata version by a linearizable read and waits until it has
-applied that version. The node is then confirmed for `CONFIRMED_MICROS`, counted on its own clock from when
+The node confirms its copy by a linearizable read (`routing/confirmation.py`).
+The node is then confirmed for `CONFIRMED_MICROS`, counted on its own clock from when
 it sent the read. So a revocation takes effect within that time everywhere, also on a node that is cut off.
 
 On a slow link a confirmation can arrive after that time has run out. It still covers the requests that
 arrived before it began, so they are served, and each later request waits for a confirmation of its own.
 """
 
-import asyncio
-from collections.abc import Callable
-from dataclasses import dataclass
-from functools import partial
-from typing import Final
-
 from raftq.errors import Busy
-from raftq.host.delays.monitor import AdaptiveTimer
-from raftq.ids import METADATA_GROUP
-from raftq.server.context import NodeContext
-from raftq.server.routing.calls import NodeCalls
-from raftq.server.routing.dispatcher import serves
-from raftq.server.routing.server_call import ServerCall
-from raftq.wire import operations as ops
-from raftq.wire.errors import WireError
-
-CONFIRMED_MICROS: Final = 1_700_000
-_RENEW_MICROS: Final = 400_000
-_TIMEOUT_SECONDS: Final = 0.8
-
-OnConfirmed = Callable[[bool], None]
 
 
 def unconfirmed() -> Busy:
@@ -37,85 +17,3 @@ def unconfirmed() -> Busy:
         "reach its leader; see `raftq cluster status`",
         retry_after=0.1,
     )
-
-
-@dataclass(slots=True)
-class _ConfirmationRound:
-    """One read of the metadata version, and the callbacks that wait for its outcome."""
-
-    began: int
-    waiters: list[OnConfirmed]
-    timer: AdaptiveTimer
-    version: int | None = None
-
-
-class AccessConfirmation:
-    """Runs one confirmation at a time; callers that arrive during one share the next."""
-
-    def __init__(self, context: NodeContext, calls: NodeCalls) -> None:
-        self._context = context
-        self._calls = calls
-        self._waiting: list[OnConfirmed] = []
-        self._round: _ConfirmationRound | None = None
-        self.confirmed_until = 0
-        context.events.closing.listen(self._end_round)
-
-    @serves(ops.METADATA_VERSION)
-    async def _metadata_version(self, call: ServerCall, _fields: ops.Empty) -> ops.Version:
-        return {"version": call.metadata.version}
-
-    def confirm(self, done: OnConfirmed) -> None:
-        """Call `done` later with whether the local copy has all that was committed before this call."""
-        if not self._waiting:
-            self._context.loop.call_soon(self._begin)
-        self._waiting.append(done)
-
-    async def confirmed(self) -> bool:
-        outcome: asyncio.Queue[bool] = asyncio.Queue()
-        self.confirm(outcome.put_nowait)
-        return await outcome.get()
-
-    def renew(self, now: int) -> None:
-        if self._round is None and now > self.confirmed_until - CONFIRMED_MICROS + _RENEW_MICROS:
-            self.confirm(lambda _: None)
-
-    def _begin(self) -> None:
-        if self._round is not None or not self._waiting or self._context.stopped:
-            return
-        delays, needed = self._context.host.delays, partial(self._calls.needed_by, METADATA_GROUP)
-        timer = delays.call_after(_TIMEOUT_SECONDS, lambda: self._finish(False), needed)
-        current = self._round = _ConfirmationRound(self._context.now(), self._waiting, timer)
-        self._waiting = []
-        # Waiters make proposals, so leave the group's Ready loop first.
-        soon, answered = self._context.loop.call_soon, partial(self._answered, current)
-        self._calls.send(ops.METADATA_VERSION(), lambda reply: soon(answered, reply))
-
-    def _answered(self, asked: _ConfirmationRound, reply: ops.Version | WireError) -> None:
-        if isinstance(reply, WireError):
-            if self._round is asked:
-                self._finish(False)
-        elif self._round is asked:
-            asked.version = reply["version"]
-            self.metadata_changed()
-        else:  # Too late, so let the next round wait longer.
-            delays = self._context.host.delays
-            delays.record(delays.commits, self._context.now() - asked.began)
-
-    def metadata_changed(self) -> None:
-        current, machine = self._round, self._context.metadata.machine
-        if current and machine and current.version and machine.version >= current.version:
-            self.confirmed_until = current.began + CONFIRMED_MICROS
-            self._finish(True)
-
-    def _finish(self, is_confirmed: bool) -> None:
-        assert self._round is not None
-        waiters = self._round.waiters
-        self._end_round()
-        self._context.loop.call_soon(self._begin)
-        for waiter in waiters:
-            waiter(is_confirmed)
-
-    def _end_round(self) -> None:
-        if self._round is not None:
-            self._round.timer.cancel()
-            self._round = None

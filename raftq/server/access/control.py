@@ -7,7 +7,6 @@ from typing import Final
 from raftq.env.network import Address, parse_ip
 from raftq.limits import SECOND
 from raftq.observability.logs import logger
-from raftq.server.access.confirmation import AccessConfirmation
 from raftq.server.access.guard import AccessServices
 from raftq.server.access.log_lease_owners import LogLeaseOwners
 from raftq.server.access.login import Authenticator
@@ -45,7 +44,7 @@ class AccessControl:
         add = dispatcher.add  # Registers a component's request handlers, and returns it.
         policy = self._policy = AccessPolicy(context)  # This node's view of users and grants.
         # A confirmation is a linearizable read, which shows that this view is current.
-        confirmation, trail = add(AccessConfirmation(context, calls)), AuditTrail(context, calls)
+        confirmation, trail = dispatcher.confirmation, AuditTrail(context, calls)
         self._securing = add(SecuritySetup(context, router, calls, policy, confirmation, trail))
         # They derive the secrets of access keys.
         self.master_keys = add(MasterKeys(context, calls))

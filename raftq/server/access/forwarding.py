@@ -12,6 +12,7 @@ from raftq.server.access.guard import AccessServices, denied
 from raftq.server.access.trail import SENT
 from raftq.server.dead_letters.rights import QuotaCharge
 from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.freshness import LOOKUP_SECONDS
 from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
@@ -79,6 +80,8 @@ class ForwardingAccess:
     @serves(ops.DEAD_LETTER_SOURCES)
     async def _sources(self, call: ServerCall, fields: ops.FindSources) -> ops.Sources:
         """Return the candidate source queues whose encryption keys the caller may use on this dead-letter queue."""
+        call.queue(fields["name"])
+        freshness = await call.catch_up(LOOKUP_SECONDS)
         machine, caller = call.metadata, call.request.principal
         self._policy.refresh()
 
@@ -97,4 +100,4 @@ class ForwardingAccess:
             if name in sources
             or (machine.queue_by_name(name) is None and caller.may("receive", name))
         ]
-        return {"sources": allowed}
+        return {"sources": allowed, **freshness}

@@ -25,7 +25,7 @@ from raftq.security.permissions import (
 )
 from raftq.security.scram import TOKEN_LOGIN, ServerExchange
 from raftq.server.access import metering
-from raftq.server.access.confirmation import AccessConfirmation, unconfirmed
+from raftq.server.access.confirmation import unconfirmed
 from raftq.server.access.login import Authenticator
 from raftq.server.access.ownership import OwnershipChecks
 from raftq.server.access.policy import AccessPolicy, VerifiedLogin
@@ -33,6 +33,7 @@ from raftq.server.access.quotas import Quotas
 from raftq.server.access.requirements import DESCRIBE, RequiredPermission, control_needs
 from raftq.server.access.trail import RECEIVED, SENT, THROTTLED, AuditTrail, UsageMeter, details_of
 from raftq.server.context import NodeContext
+from raftq.server.routing.confirmation import MetadataConfirmation
 from raftq.server.routing.router import Router
 from raftq.wire import cbor, errors, handshake, reading, requests, transactions
 from raftq.wire import operations as ops
@@ -47,7 +48,7 @@ _SUBSCRIPTIONS_MAX: Final = 256
 
 
 class NeedsConfirmation(Exception):
-    """The metadata may be stale. Repeat the call with the outcome of `AccessConfirmation.confirm`."""
+    """The metadata may be stale. Repeat the call with the outcome of `MetadataConfirmation.confirm`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +58,7 @@ class AccessServices:
     context: NodeContext
     router: Router
     policy: AccessPolicy
-    confirmation: AccessConfirmation
+    confirmation: MetadataConfirmation
     authenticator: Authenticator
     ownership: OwnershipChecks
     quotas: Quotas

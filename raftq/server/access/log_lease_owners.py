@@ -13,11 +13,11 @@ linearizable read has confirmed it (`confirmation.py`).
 
 from typing import Final
 
-from raftq.server.access.confirmation import AccessConfirmation
 from raftq.server.access.policy import AccessPolicy
 from raftq.server.access.trail import AuditTrail
 from raftq.server.context import NodeContext
 from raftq.server.log_leases import LogLease, LogLeaseKey
+from raftq.server.routing.confirmation import MetadataConfirmation
 
 _REASON: Final = "its owner was deleted or lost the audit permission"
 
@@ -29,7 +29,7 @@ class LogLeaseOwners:
         self,
         context: NodeContext,
         policy: AccessPolicy,
-        confirmation: AccessConfirmation,
+        confirmation: MetadataConfirmation,
         trail: AuditTrail,
     ) -> None:
         self._log_leases = context.log_leases

@@ -17,11 +17,11 @@ from raftq.observability.logs import logger
 from raftq.observability.repeats import LogRateLimiter
 from raftq.queue.config import QueueConfig
 from raftq.security.permissions import SYSTEM_QUEUES
-from raftq.server.access.confirmation import AccessConfirmation
 from raftq.server.access.policy import AccessPolicy
 from raftq.server.access.trail import AuditTrail
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import NodeCalls
+from raftq.server.routing.confirmation import MetadataConfirmation
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.router import Router
 from raftq.server.routing.server_call import ServerCall
@@ -48,7 +48,7 @@ class SecuritySetup:
         router: Router,
         calls: NodeCalls,
         policy: AccessPolicy,
-        confirmation: AccessConfirmation,
+        confirmation: MetadataConfirmation,
         trail: AuditTrail,
     ) -> None:
         self._context = context

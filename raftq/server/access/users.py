@@ -24,13 +24,14 @@ from raftq.security.permissions import (
     names_subscription,
 )
 from raftq.security.records import TokenRow
-from raftq.server.access.confirmation import AccessConfirmation, unconfirmed
+from raftq.server.access.confirmation import unconfirmed
 from raftq.server.access.guard import denied
 from raftq.server.access.master_keys import MasterKeys
 from raftq.server.access.policy import AccessPolicy
 from raftq.server.access.securing import SecuritySetup
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import NodeCalls
+from raftq.server.routing.confirmation import MetadataConfirmation
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.executors import require
 from raftq.server.routing.server_call import ServerCall
@@ -52,7 +53,7 @@ class UserOperations:
         context: NodeContext,
         calls: NodeCalls,
         policy: AccessPolicy,
-        confirmation: AccessConfirmation,
+        confirmation: MetadataConfirmation,
         securing: SecuritySetup,
         master_keys: MasterKeys,
     ) -> None:

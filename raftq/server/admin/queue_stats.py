@@ -18,6 +18,7 @@ from raftq.metadata import Queue
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.queues import visible_after
 from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.freshness import LISTING_SECONDS, LOOKUP_SECONDS
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.failures import is_failing
 from raftq.server.stats.hosted import numbers_in
@@ -42,6 +43,9 @@ class QueueStatsOperation:
 
     @serves(ops.QUEUE_STATS)
     async def _queue_stats(self, call: ServerCall, fields: ops.GetStats) -> ops.Stats:
+        if (name := fields.get("name")) is not None:
+            call.queue(name)
+        freshness = await call.catch_up(LISTING_SECONDS if name is None else LOOKUP_SECONDS)
         for tries_left in reversed(range(_OUTDATED_TRIES + 1)):
             page, cursor = await _page(call, fields)
             parts = _parts(call, page)
@@ -66,7 +70,7 @@ class QueueStatsOperation:
                 cursor = page[-1].queue
         kept = take_page(page, lambda q: samples[q.queue].rows, PAGE_SUBSCRIPTIONS)
         cursor = kept[-1].queue if len(kept) < len(page) else cursor
-        return {"queues": self._rows(call, kept, samples, silent), "next": cursor}
+        return {"queues": self._rows(call, kept, samples, silent), "next": cursor, **freshness}
 
     def _rows(
         self,

@@ -62,22 +62,24 @@ class QueueOperations:
 
     @serves(ops.LIST_QUEUES)
     async def _list_queues(self, call: ServerCall, fields: ops.PageRequest) -> ops.Queues:
+        freshness = await call.catch_up()
         row, after = partial(shown_queue, call.context), fields.get("after")
         if after is None:
-            return {"queues": [row(each) async for each in visible_after(call, 0)]}
+            return {"queues": [row(each) async for each in visible_after(call, 0)], **freshness}
         page: list[ops.QueueDefinition] = []
         size = 0
         async with aclosing(visible_after(call, after)) as queues:
             async for queue in queues:
                 if size >= PAGE_BYTES:
-                    return {"queues": page, "next": page[-1]["id"]}
+                    return {"queues": page, "next": page[-1]["id"], **freshness}
                 page.append(row(queue))
                 size += len(cbor.encode(page[-1]))
-        return {"queues": page, "next": None}
+        return {"queues": page, "next": None, **freshness}
 
     @serves(ops.QUEUE_NAMES)
     async def _queue_names(self, call: ServerCall, fields: ops.GetQueueNames) -> ops.QueueNames:
-        return {"names": await list_names(call, fields)}
+        freshness = await call.catch_up()
+        return {"names": await list_names(call, fields), **freshness}
 
     @serves(ops.CREATE_QUEUE, check=lambda fields: QueueConfig.from_user(fields["config"]))
     async def _create_queue(self, call: ServerCall, fields: ops.NewQueue) -> ops.Configured:

@@ -24,6 +24,7 @@ from raftq.server.replicas.manifest import moved_aside
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.eager import EagerSignal
+from raftq.server.routing.freshness import LOOKUP_SECONDS
 from raftq.server.routing.leaders import voter_nodes
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
@@ -70,7 +71,17 @@ class StatusOperations:
             await call.read()
         elif name is None:
             call.answer_encoded(self._cluster_routes()[1])
+        else:
+            self._router.metadata()  # It says why a node has none.
+            call.queue(name)
+            # With the former id of a recreated queue, the client would be told that it does not exist.
+            freshness = await call.catch_up(LOOKUP_SECONDS)
+            return {**self._routes(name), **freshness}
         return self._routes(name)
+
+    @serves(ops.METADATA_VERSION)
+    async def _metadata_version(self, call: ServerCall, _fields: ops.Empty) -> ops.Version:
+        return {"version": call.metadata.version}
 
     def routes_checksum(self) -> int:
         """Return the checksum of the routes, or 0 without any. It is cached for a tick, as every ping needs it."""

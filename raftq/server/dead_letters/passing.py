@@ -25,7 +25,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from raftq import levels
-from raftq.errors import QueueNotFound
+from raftq.errors import Busy, QueueNotFound
 from raftq.ids import GroupId, Partition, QueueId, SessionId
 from raftq.limits import SECOND
 from raftq.queue import commands
@@ -64,6 +64,8 @@ class PassLettersOperation:
     async def _pass_letters(self, call: ServerCall, fields: ops.PassLetters) -> ops.PassedLetters:
         check_in_service(call.context.metadata, call.group, fields["queue"])
         queue = call.metadata.queue_by_id(fields["queue"])
+        if queue is None and not call.metadata.was_deleted(fields["queue"]):
+            raise Busy(f"this node does not know queue {fields['queue']} yet", retry_after=0.1)
         if queue is None:
             raise QueueNotFound(f"queue {fields['queue']} was deleted")
         key = (call.group.group, queue.queue, fields["subscription"])

@@ -106,6 +106,9 @@ class LeaseOperations:
             known = call.metadata.queue_by_id(queue)
             if known is not None and known.state == "creating":
                 raise Busy(f"queue {known.name!r} is being created")
+            if known is not None and known.state != "deleting" and group.group in known.groups:
+                # This node may have been deposed as the group's leader before the queue was created.
+                raise Busy(f"queue {known.name!r} is not open in this replica", retry_after=0.1)
             raise QueueNotFound(f"queue {queue} was deleted, or is not in group {group.group}")
         return await here(call, fields)
 

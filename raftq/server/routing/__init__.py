@@ -5,6 +5,7 @@ awaiting_leader   parks requests during an election, and `awaiting_move` during 
 answering         turns the result of a proposal into a response, on the data path
 dispatcher        runs the handler of a CONTROL operation on the right node (`executors`)
 server_call       what such a handler can do, with `metadata_changes`; `eager` runs it
+confirmation      shows that this node's metadata is current; `freshness` bounds a read's wait for that
 locks             locks by key, for handlers that must not overlap
 activation        raises a queue group's feature level for a request
 read_budget       paces the handlers that read a log in bulk

@@ -18,14 +18,16 @@ from functools import partial
 from types import ModuleType
 from typing import Any, Final, Generic, TypeVar, overload
 
-from raftq.errors import Busy
+from raftq.errors import Busy, QueueNotFound
 from raftq.observability.logs import logger
 from raftq.security.permissions import NODE_USER
 from raftq.server.buffers.responses import MemoryNeed
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import NodeCalls
+from raftq.server.routing.confirmation import MetadataConfirmation
 from raftq.server.routing.eager import EagerTasks
 from raftq.server.routing.executors import route
+from raftq.server.routing.freshness import MetadataFreshness
 from raftq.server.routing.metadata_changes import ChangeFilter, MetadataWaiters
 from raftq.server.routing.request import Request
 from raftq.server.routing.response_sizes import read_need
@@ -90,7 +92,10 @@ class OperationDispatcher:
         self.handlers: dict[str, tuple[ops.AnyOperation, Handler[Any, Any]]] = {}
         # Keeps metadata commands that change nothing out of the log.
         changes = ChangeFilter(lambda: context.host.identity.level)
-        self._shared = CallDependencies(context, router, cluster, changes, MetadataWaiters(context))
+        self.confirmation = MetadataConfirmation(context, cluster)
+        freshness = MetadataFreshness(context, router, self.confirmation)
+        waiters = MetadataWaiters(context)
+        self._shared = CallDependencies(context, router, cluster, changes, waiters, freshness)
         self._tasks = EagerTasks(context.loop)  # Each runs at once, up to its first wait.
         router.serve(FrameKind.CONTROL, self.handle)
         context.events.closed.listen(self._tasks.cancel)
@@ -141,7 +146,11 @@ class OperationDispatcher:
                 return
             if operation.linearizable:
                 await call.read()
-            reply = await handler(call, fields)
+            try:
+                reply = await handler(call, fields)
+            except QueueNotFound as missing:
+                await call.check_missing(missing)
+                raise
         except HandedOver:  # It was forwarded, is parked, or has its response.
             pass
         except asyncio.CancelledError:

@@ -44,6 +44,7 @@ class Request:
         "body",
         "flush",
         "group",
+        "has_current_metadata",
         "has_nothing_skipped",
         "has_outgrown_allocation",
         "hops",
@@ -96,6 +97,8 @@ class Request:
         """The caller has cancelled or disconnected, so a handler need not start waiting."""
         self.is_forwarded = False
         """It was forwarded to the group's leader, which the client could contact directly."""
+        self.has_current_metadata = False
+        """This node's metadata is confirmed to have every change from before the request."""
         self.has_nothing_skipped = False
         """It is a READ that this node served, of a partition without a gap from a standby's promotion."""
         self.on_cancel: Callable[[], None] | None = None

@@ -102,13 +102,33 @@ class Router:
                 request.fail(error)
 
     def refuse(self, request: Request, error: Exception) -> None:
-        """Fail a request. If its queue is missing, ask the metadata leader: this node may lag."""
-        if not isinstance(error, QueueNotFound) or self.leading(METADATA_GROUP) is not None:
+        """Fail a request. If its queue is missing, the metadata leader decides: this node may lag."""
+        if not isinstance(error, QueueNotFound) or request.has_current_metadata:
             request.fail(error)
+        elif (leader := self.leading(METADATA_GROUP)) is not None:
+            # A leader that was deposed without noticing lacks the queues that its successor has created.
+            self._repeat_after_read(request, leader)
         elif request.hops < forwarding.HOPS_MAX:
             self.forward(request, METADATA_GROUP)
         else:
             request.fail(Busy(f"{error}, as far as this node knows"))
+
+    def _repeat_after_read(self, request: Request, leader: Group) -> None:
+        """Handle the request again after a linearizable read. Concurrent reads share a round of heartbeats."""
+
+        def repeat(error: object) -> None:
+            if request.is_answered or self._context.stopped:
+                return
+            if isinstance(error, RaftqError):
+                request.fail(error)
+            else:
+                request.has_current_metadata = True
+                self.handle(request)
+
+        def read_ended(error: object, _position: object) -> None:
+            self._context.loop.call_soon(repeat, error)  # Outside the group's Ready loop.
+
+        leader.read(read_ended)
 
     def submit_internal(self, request: Request) -> None:
         """Handle a request of this node itself, as if another node had sent it."""

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from raftq import raft
-from raftq.errors import RaftqError
+from raftq.errors import Busy, QueueNotFound, RaftqError
 from raftq.host import Group
 from raftq.ids import METADATA_GROUP, GroupId, Partition, QueueId
 from raftq.machine import Buffer
@@ -19,9 +19,12 @@ from raftq.server.buffers.responses import MemoryNeed
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.calls import NodeCalls
 from raftq.server.routing.eager import EagerSignal
+from raftq.server.routing.freshness import LISTING_SECONDS, MetadataFreshness
 from raftq.server.routing.metadata_changes import LEADERLESS, ChangeFilter, MetadataWaiters
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.wire import operations as ops
+from raftq.wire.errors import NotLeader
 from raftq.wire.frames import FrameKind
 
 _Reply = TypeVar("_Reply")
@@ -44,6 +47,7 @@ class CallDependencies(NamedTuple):
     cluster: NodeCalls
     changes: ChangeFilter
     waiters: MetadataWaiters
+    freshness: MetadataFreshness
 
 
 class ServerCall:
@@ -66,7 +70,9 @@ class ServerCall:
         self.context, self.router, self.cluster = shared[:3]
         self.request = request
         self.has_waited = False
-        """Whether the handler has awaited. A later QueueNotFound is not due to this node's stale metadata."""
+        """Whether the handler has awaited. It may then have had an effect, so it cannot just start over."""
+        self._resolved: dict[str, QueueId] = {}
+        """The id that `queue` has first found for each name."""
 
     @property
     def machine(self) -> QueueMachine:
@@ -80,7 +86,43 @@ class ServerCall:
 
     def queue(self, name: str) -> Queue:
         """Return the queue of this name. Raises: QueueNotFound."""
-        return self.context.metadata.queue(name)
+        queue = self.context.metadata.queue(name)
+        self._resolved.setdefault(name, queue.queue)
+        return queue
+
+    async def catch_up(self, seconds: float = LISTING_SECONDS) -> ops.Freshness:
+        """Bring this node's metadata up to date for a read, or leave the request to the metadata leader.
+
+        If neither is possible in about `seconds`, the result has the mark that the reply must carry.
+
+        Raises: Busy if the node is still catching up.
+        """
+        freshness = self._shared.freshness
+        self.router.metadata()  # It says why a node has none.
+        if self.request.has_current_metadata or await freshness.confirm(seconds):
+            self.request.has_current_metadata = True
+            return {}
+        # An older leader may not know the user, and would list the queues of others too.
+        if freshness.is_behind and not self.request.user_id:
+            self.lead(METADATA_GROUP)
+        elif freshness.is_behind or freshness.is_starting:
+            raise Busy("this node is catching up with the metadata group", retry_after=0.1)
+        return {"unconfirmed": True}
+
+    async def check_missing(self, error: QueueNotFound) -> None:
+        """Check that a group has not missed a queue merely because this node gave it a name's former id.
+
+        Raises: Busy or NotLeader, so that the caller retries.
+        """
+        is_certain = self.request.has_current_metadata or error.outcome != "not_applied"
+        if is_certain or not (self.has_waited and self._resolved):
+            return
+        if not await self._shared.freshness.confirm(LISTING_SECONDS):
+            raise NotLeader(None)
+        for name, used_id in self._resolved.items():
+            present = self.metadata.queue_by_name(name)
+            if present is not None and present.queue != used_id:
+                raise Busy(f"queue {name!r} was created again; retry")
 
     # --- Routing. The dispatcher has done this for an operation that always runs on a leader. ---
 
@@ -135,6 +177,8 @@ class ServerCall:
         outcome = EagerSignal[object](loop=self.context.loop)
         self.group.read(lambda error, _: outcome.set(error))
         _checked(await outcome, object)
+        if self.group.group == METADATA_GROUP:
+            self.request.has_current_metadata = True
 
     async def read_with_early_acks(self) -> None:
         """Like `read`, which alone could miss a send that was acknowledged before its commit."""

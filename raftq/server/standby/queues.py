@@ -59,6 +59,7 @@ async def _list(call: ServerCall, fields: ops.GetStandbys) -> ops.StandbyPage:
     if fields["fresh"]:
         call.lead(METADATA_GROUP)
         await call.read()
+    freshness = await call.catch_up()
     require(call.context, levels.STANDBYS, call.metadata.level)
     numbers = (each for each in sorted(call.metadata.standbys) if each > fields["after"])
     statuses = (_status(call, each) for each in numbers)
@@ -70,6 +71,7 @@ async def _list(call: ServerCall, fields: ops.GetStandbys) -> ops.StandbyPage:
         "cluster": f"{call.context.host.identity.cluster:032x}",
         "level": call.context.host.identity.level,
         "now": call.context.environment.clock.wall(),
+        **freshness,
     }
 
 

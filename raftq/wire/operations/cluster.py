@@ -8,6 +8,7 @@ from raftq.limits import MAX_NODE_NAME
 from raftq.wire.operations.declaration import (
     Empty,
     Field,
+    Freshness,
     GroupRequest,
     Operation,
     PageRequest,
@@ -40,7 +41,7 @@ NodeRoute = TypedDict("NodeRoute", {"name": str, "host": str, "port": int, "inca
 GetRoutes = TypedDict("GetRoutes", {"queue": QueueName | None, "fresh": bool | None}, total=False)
 
 
-class Routes(TypedDict):
+class Routes(Freshness):
     version: int
     queues: list[QueueDefinition]
     groups: list[GroupRoute]
@@ -51,7 +52,7 @@ class Routes(TypedDict):
 METADATA = Operation("metadata", GetRoutes, Routes, "authenticated")
 """Returns the routes: the groups' leaders, the nodes' addresses, and a queue's partitions. `queues` is empty
 unless one is named. The response can be stale; with `fresh` it is a linearizable read from the metadata leader.
-`checksum` covers `groups` and `nodes`, and is never 0."""
+A named queue is current unless the response is `unconfirmed`. `checksum` covers `groups` and `nodes`, and is never 0."""
 
 
 class NodeLoad(Rates):

@@ -81,6 +81,13 @@ Empty = TypedDict("Empty", {})
 GroupRequest = TypedDict("GroupRequest", {"group": GroupNumber})
 PageRequest = TypedDict("PageRequest", {"after": PageStart | None}, total=False)
 
+
+class Freshness(TypedDict, total=False):
+    """`unconfirmed` marks a reply from metadata that may be stale, because no metadata leader responded."""
+
+    unconfirmed: bool
+
+
 _Arguments = ParamSpec("_Arguments")
 _Request = TypeVar("_Request", bound=Mapping[str, object])
 Reply = TypeVar("Reply", bound=Mapping[str, object])

@@ -25,6 +25,7 @@ from raftq.wire.operations.declaration import (
     U32_MAX,
     Empty,
     Field,
+    Freshness,
     Operation,
     PageRequest,
     PageStart,
@@ -179,9 +180,14 @@ DELETE_QUEUE = Operation(
 `force`, only the messages of subscriptions prevent the deletion; a client checks a log's cursors first, with
 `describe_queue`."""
 
-Queues = TypedDict("Queues", {"queues": list[QueueDefinition], "next": NotRequired[int | None]})
+
+class Queues(Freshness):
+    queues: list[QueueDefinition]
+    next: NotRequired[int | None]
+
+
 LIST_QUEUES = Operation("list_queues", PageRequest, Queues, "authenticated")
-"""The queues that the caller may see. Paged by queue id."""
+"""The queues that the caller may see. Paged by queue id. A page that is `unconfirmed` may be incomplete."""
 
 NAMES_MAX = 2_000
 NAME_PART_MAX = 256
@@ -198,7 +204,10 @@ class GetQueueNames(GetNames, total=False):
     dead_letter_queue: QueueName | None
 
 
-QueueNames = TypedDict("QueueNames", {"names": list[str]})
+class QueueNames(Freshness):
+    names: list[str]
+
+
 QUEUE_NAMES = Operation("queue_names", GetQueueNames, QueueNames, "authenticated")
 """The first `limit` names that the caller may see, that start with `prefix` and that sort after `after`.
 It lists the sources of `dead_letter_queue`, or without one, the queues that are not being deleted."""
@@ -289,7 +298,11 @@ class GetStats(TypedDict, total=False):
     in_use: bool
 
 
-Stats = TypedDict("Stats", {"queues": list[NamedSample], "next": int | None})
+class Stats(Freshness):
+    queues: list[NamedSample]
+    next: int | None
+
+
 QUEUE_STATS = Operation("queue_stats", GetStats, Stats, "authenticated", "all group leaders")
 """The statistics of one queue, or one page of all. Unless `next` is null, pass it as `after` for the next page.
 `search` keeps the queues whose names contain it, in any case. `in_use` leaves out queues without messages or
@@ -597,7 +610,10 @@ class FindSources(QueueRequest):
     candidates: Annotated[str, Field(high=50_000)]
 
 
-Sources = TypedDict("Sources", {"sources": list[str]})
+class Sources(Freshness):
+    sources: list[str]
+
+
 DEAD_LETTER_SOURCES = Operation("dead_letter_sources", FindSources, Sources, "receive")
 """Those of the comma-separated queues whose keys a gateway may use on this queue's messages for the
 caller."""

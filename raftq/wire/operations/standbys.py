@@ -13,6 +13,7 @@ from raftq.ids import QueueId
 from raftq.wire.operations.declaration import (
     Empty,
     Field,
+    Freshness,
     GroupNumber,
     Operation,
     PageStart,
@@ -62,7 +63,7 @@ class GetStandbys(TypedDict):
     fresh: bool
 
 
-class StandbyPage(TypedDict):
+class StandbyPage(Freshness):
     queues: list[StandbyStatus]
     next: int | None
     cluster: str

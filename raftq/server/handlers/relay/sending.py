@@ -137,8 +137,10 @@ class RequestRelay:
             return group.group
         found = self.context.metadata.group_of(queue, partition)
         transit = machine.transit(queue, partition)
-        if transit is None or found is None:
+        if transit is None or self.router.metadata().was_deleted(queue):
             return found
+        if found is None:  # The group knows the partition, so this node's metadata lags.
+            raise transit.error()
         # `destination` names another cluster. VERIFIED is a complete copy that is not in service yet.
         if transit.destination or transit.phase == VERIFIED or found == group.group:
             raise transit.error()
@@ -264,7 +266,9 @@ class RequestRelay:
 
     def is_deleted(self, queue: QueueId) -> bool:
         found = self.router.metadata().queue_by_id(queue)
-        return found is None or found.state == "deleting"
+        if found is None:
+            return self.router.metadata().was_deleted(queue)
+        return found.state == "deleting"
 
 
 def attached(group: Group, session: SessionId, attachment: int) -> Session:
