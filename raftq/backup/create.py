@@ -32,6 +32,7 @@ from raftq.backup.saving import PartitionSaver
 from raftq.backup.transfers import Uploads
 from raftq.backup.unfinished import backups_of, restore_notes
 from raftq.client.client import AsyncClient
+from raftq.client.results import require_complete
 from raftq.env.offload import offload
 from raftq.errors import (
     Busy,
@@ -327,7 +328,7 @@ class _BackupRun:
         """The creator of each queue, by its id. The catalog of a node before release 0.8.0 lacks them."""
         queues = catalog["queues"]
         if catalog["is_secured"] and any("creator" not in each for each in queues):
-            listed = await self._cluster.client.list_queues()
+            listed = require_complete(await self._cluster.client.list_queues())
             return {each.id: each.creator or "" for each in listed}
         return {each["id"]: each.get("creator", "") for each in queues}
 

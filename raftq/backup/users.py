@@ -21,6 +21,7 @@ from raftq.backup.credentials import SavedUsers
 from raftq.backup.manifest import Manifest
 from raftq.backup.next_steps import Credential
 from raftq.client.administration.users import Quota
+from raftq.client.results import require_complete
 from raftq.errors import UnsupportedVersion
 from raftq.security.permissions import names_subscription
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
@@ -101,7 +102,7 @@ class UserRestore:
             return
         client = self._cluster.client
         quotas = await client.list_quotas()
-        queues = await client.list_queues()
+        queues = require_complete(await client.list_queues())
         if not any(each.state == "restoring" for each in queues):  # No restore is unfinished.
             names -= {each.creator for each in queues if each.state != "creating"}
         names -= {each.user for each in await self.left_out(now)}

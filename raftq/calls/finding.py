@@ -21,7 +21,12 @@ from raftq.calls.scan import FOREIGN_MAX, JobScan, ScanLeg, legs_of
 from raftq.calls.seen import STATES, MessageLocation, SeenJob, in_own_queue, state_of
 from raftq.client.client import AsyncClient
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
-from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.client.results import (
+    DEFAULT_SUBSCRIPTION,
+    Listing,
+    is_possibly_incomplete,
+    require_complete,
+)
 from raftq.client.stored import read_stored
 from raftq.endings import FORWARDED
 from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFound, RaftqError
@@ -113,6 +118,9 @@ class JobFinder:
             return await self.details_of_job(job)
         if details := _remembered(call_id, records):
             return details
+        require_complete(
+            await self._queue_names()
+        )  # The job may be in a queue that was not listed.
         raise JobNotFound(
             f"no job with the id {call_id!r} is unfinished, dead or recent, or has a result in the cluster"
         )
@@ -244,7 +252,9 @@ class JobFinder:
 
     async def _queue_names(self) -> list[str]:
         if self._queues is None:
-            self._queues = [each.name for each in await self._client.list_queues()]
+            listed = await self._client.list_queues()
+            names = (each.name for each in listed)
+            self._queues = Listing(names, possibly_incomplete=is_possibly_incomplete(listed))
         return self._queues
 
 

@@ -28,7 +28,10 @@ from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
 from raftq.client.message_walk import MessageWalker, WalkedMessage
 from raftq.client.queue_lookup import once_created
-from raftq.client.results import QueueSummary
+from raftq.client.results import (
+    QueueSummary,
+    require_complete,
+)
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
 from raftq.reserved_names import APPLICATION_LABEL
@@ -212,7 +215,10 @@ def labeled_prefix(queue: QueueSummary) -> str | None:
 
 async def find_application(client: BaseClient[Any], queue: str) -> ApplicationInfo:
     """Find a queue's application by its label, or else by the log with the longest prefix that fits."""
-    queues = {each.name: each for each in await client.list_queues()}
+    listed = await client.list_queues()
+    queues = {each.name: each for each in listed}
+    if queue not in queues:
+        require_complete(listed)  # Its label may name another application than the logs suggest.
     prefix = labeled_prefix(queues[queue]) if queue in queues else None
     if prefix is None or not queue.startswith(prefix):
         prefixes = [

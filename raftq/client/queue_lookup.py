@@ -8,18 +8,23 @@ from raftq.backoff import Backoff
 from raftq.client.api import QueueClient
 from raftq.client.client import BaseClient
 from raftq.client.compat.older_nodes import lacks_operation
-from raftq.client.results import QueueSummary
-from raftq.errors import RaftqError
+from raftq.client.results import (
+    POSSIBLY_INCOMPLETE,
+    QueueSummary,
+)
+from raftq.errors import NoQuorum, RaftqError
 from raftq.wire import operations as ops
 
 _RETRY_SECONDS: Final = Backoff(first=0.01, limit=0.5)
 _CREATION_SECONDS: Final = 5.0
 
 
-async def may_exist(client: BaseClient[Any], name: str) -> bool:
-    """Return whether the queue exists, according to any node, which may lag. An old node always gives True.
+async def may_exist(client: BaseClient[Any], name: str, *, accepts_stale: bool = False) -> bool:
+    """Return whether the queue exists. An old node always gives True.
 
     Unlike `get_queue`, this adds nothing to the node's count of errors if the queue is missing.
+
+    Raises: NoQuorum if the queue is missing from metadata that may be stale, unless `accepts_stale`.
     """
     request = ops.QUEUE_NAMES(prefix=name, after="", limit=1)
     try:
@@ -28,7 +33,11 @@ async def may_exist(client: BaseClient[Any], name: str) -> bool:
         if not lacks_operation(error):
             raise
         return True
-    return name in reply["names"]
+    if name in reply["names"]:
+        return True
+    if reply.get("unconfirmed") and not accepts_stale:
+        raise NoQuorum(POSSIBLY_INCOMPLETE, outcome="not_applied")
+    return False
 
 
 async def once_created(client: QueueClient[Any], queue: QueueSummary) -> QueueSummary:

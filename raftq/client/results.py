@@ -45,7 +45,7 @@ def is_possibly_incomplete(items: object) -> bool:
     return isinstance(items, Listing) and items.possibly_incomplete
 
 
-def complete(items: list[_Item]) -> list[_Item]:
+def require_complete(items: list[_Item]) -> list[_Item]:
     """Return a listing to a caller that draws conclusions from what it lacks. Raises: NoQuorum."""
     if is_possibly_incomplete(items):
         raise NoQuorum(POSSIBLY_INCOMPLETE, outcome="not_applied")

@@ -15,6 +15,7 @@ from raftq.client.administration.positions import (
     locate,
     read_references,
 )
+from raftq.client.administration.steps import later_step
 from raftq.client.client import BaseClient
 from raftq.client.compat import older_nodes
 from raftq.client.results import DEFAULT_SUBSCRIPTION
@@ -58,6 +59,7 @@ class MessageWaker:
         self._name = queue
         self._subscription = subscription
         self._dry_run = dry_run
+        self._has_woken = False
 
     async def check(self) -> None:
         """Check that the queue's options, the permissions and the feature level allow waking."""
@@ -67,6 +69,7 @@ class MessageWaker:
     async def wake(self, messages: Sequence[NamedMessage]) -> list[WakeOutcome]:
         """Return an outcome for each message, in the same order."""
         references = read_references(messages)
+        self._has_woken = False
         queue = await self._router.recent_queue(self._name, self._seconds)
         located = await locate(self._router, self._seconds, self._name, references)
         if located.queue_id not in {None, queue.id}:
@@ -100,6 +103,7 @@ class MessageWaker:
             return outcomes
         for count, delayed in by_count.items():
             after = await self._request(queue, partition, delayed, delivery_count=count)
+            self._has_woken = True
             if is_below_level and levels.WAKES.at(after["level"]):
                 self.raised_groups.add(after["group"])
             for offset, outcome in _outcomes_in(after).items():
@@ -122,7 +126,8 @@ class MessageWaker:
         # The node that has described the queue may not know a new partition yet. Any node can forward.
         group = queue.groups[min(partition, len(queue.groups) - 1)]
         try:
-            return await self._router.call(request.without_nulls(), self._seconds, group=group)
+            with later_step(has_effect=self._has_woken):
+                return await self._router.call(request.without_nulls(), self._seconds, group=group)
         except ProtocolError as error:
             if older_nodes.lacks_operation(error):
                 raise older_nodes.too_old(levels.WAKES.requirement) from error

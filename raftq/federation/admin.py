@@ -15,6 +15,7 @@ from typing import Self, cast
 import msgspec
 
 from raftq import levels
+from raftq.client.results import require_complete
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.url import parse_url
 from raftq.errors import (
@@ -381,7 +382,10 @@ class FederationAdministration:
         while not cancel and (queues := await self._queues_on(name)):
             member = registry.member(name)
             await member.reach()
-            fed = {each.config.get("dead_letter_queue") for each in await member.list_queues()}
+            fed = {
+                each.config.get("dead_letter_queue")
+                for each in require_complete(await member.list_queues())
+            }
             for queue in [each for each in queues if each.name not in fed] or queues[:1]:
                 if to := await self._move_away(queue.name, name, progress, redrive=redrive):
                     moved[queue.name] = to

@@ -14,7 +14,7 @@ from typing import Final, Literal, NamedTuple, TypedDict
 
 import msgspec
 
-from raftq.client.results import QueueSummary
+from raftq.client.results import QueueSummary, require_complete
 from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.slot_markers import (
@@ -203,7 +203,7 @@ async def _find_queues(
             ) from error
         if not (await member.whoami()).may("admin"):
             raise AccessDenied(f"a rebuild needs the admin permission on cluster {member.name!r}")
-        queues = filter(may_be_part, await member.list_queues())
+        queues = filter(may_be_part, require_complete(await member.list_queues()))
         await at_most(_AT_ONCE, (add(member, each) for each in queues if is_wanted(each.name)))
 
     clusters = (await registry.list_clusters()).values()

@@ -88,6 +88,8 @@ async def _queues(
         page = await _call(client, ops.QUEUE_STATS(**fields), seconds)
         if isinstance(page, Missing):
             return page
+        if page.get("unconfirmed"):
+            return Missing("The list of queues is possibly incomplete.", is_outage=True)
         queues += page["queues"]
         if page["next"] is None:
             return queues

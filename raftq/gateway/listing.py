@@ -10,6 +10,7 @@ from typing import Final
 
 from raftq.client.client import AsyncClient
 from raftq.client.compat.older_nodes import lacks_operation
+from raftq.client.results import Listing, is_possibly_incomplete
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -69,12 +70,12 @@ async def _fetch(
     send: Callable[[ops.Call[ops.QueueNames]], Awaitable[ops.QueueNames]],
     request: ops.Call[ops.QueueNames],
 ) -> list[str]:
-    found: list[str] = []
+    found: Listing[str] = Listing()
     while limit := min(request["limit"] - len(found), ops.NAMES_MAX):
         after = found[-1] if found else request["after"]
-        page = (await send(ops.Call(request, after=after, limit=limit)))["names"]
-        found += page
-        if len(page) < limit:
+        page = await send(ops.Call(request, after=after, limit=limit))
+        found.add_page(page["names"], page)
+        if len(page["names"]) < limit:
             break
     return found
 
@@ -84,6 +85,7 @@ async def _federated_sources(registry: Registry, request: ops.Call[ops.QueueName
 
     Only the member clusters know a queue's options, and only the registry whether it is federated.
     """
+    sources: Listing[str] = Listing()
 
     async def is_part(member: MemberClient, name: str) -> bool:
         with suppress(QueueNotFound):
@@ -97,6 +99,7 @@ async def _federated_sources(registry: Registry, request: ops.Call[ops.QueueName
             with suppress(ConnectionFailed, AuthenticationFailed, AccessDenied):
                 page = _fetch(member.call, ops.Call(request, after=after, limit=limit))
                 names = await member.run(page)
+            sources.possibly_incomplete |= is_possibly_incomplete(names)
             found += compress(names, await together(is_part(member, each) for each in names))
             if len(names) < limit:
                 break
@@ -104,4 +107,6 @@ async def _federated_sources(registry: Registry, request: ops.Call[ops.QueueName
         return found
 
     members = map(registry.member, await registry.list_clusters())
-    return sorted(set(chain(*await together(map(sources_on, members)))))[: request["limit"]]
+    by_member = await together(map(sources_on, members))
+    sources.extend(sorted(set(chain(*by_member)))[: request["limit"]])
+    return sources

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.calls.reading import call_in
 from raftq.client.client import BaseClient
-from raftq.client.results import QueueDescription, QueueSummary
+from raftq.client.results import QueueDescription, QueueSummary, require_complete
 from raftq.client.stored import read_stored
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.jobs.core.findings import warn_of
@@ -76,7 +76,7 @@ async def warn_of_abandoned_queues(
 
     with suppress(RaftqError, TimeoutError):
         async with asyncio.timeout(_SEARCH_SECONDS):
-            unused = _candidates(await client.list_queues(), application)
+            unused = _candidates(require_complete(await client.list_queues()), application)
             await at_most(_QUEUES_AT_ONCE, map(warn, unused))
 
 
@@ -84,7 +84,7 @@ async def find_abandoned_queues(
     client: BaseClient[Any], application: QueueOwnership
 ) -> list[QueueDescription]:
     """Return the abandoned queues that the user may see, without a time limit. Raises: RaftqError."""
-    unused = _candidates(await client.list_queues(), application)
+    unused = _candidates(require_complete(await client.list_queues()), application)
     found = [await _if_abandoned(client, application, queue) for queue in unused]
     return [queue for queue in found if queue is not None]
 

@@ -20,6 +20,7 @@ from raftq.calls.seen import MessageLocation, SeenJob
 from raftq.client.administration.message_status import UNFINISHED
 from raftq.client.client import AsyncClient
 from raftq.client.producing.receipts import Receipt
+from raftq.client.results import require_complete
 from raftq.endings import FORMER_DEAD_LETTERS, FORWARDED
 from raftq.errors import Conflict, JobNotFound
 
@@ -104,7 +105,9 @@ async def _find_forwarded(
     """Find each member in the dead-letter queue, or else the copy that an earlier retry has sent."""
     wanted = {member.id for member in members}
     jobs: dict[JobId, SeenJob] = {}
-    if queue not in {each.name for each in await client.list_queues()}:
+    queues = await client.list_queues()
+    if queue not in {each.name for each in queues}:
+        require_complete(queues)
         return jobs
     scan = JobScan(client)
     legs = await scan.forwarded_legs(queue)

@@ -10,6 +10,7 @@ from raftq.cli.framework.output import print_warning
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.message_walk import MessageWalker
+from raftq.client.results import POSSIBLY_INCOMPLETE, is_possibly_incomplete
 
 _SIMILARITY_MIN: Final = 0.9
 """It is high, because the tasks of one module share much of their names."""
@@ -47,6 +48,8 @@ async def chosen_queues(
             messages = await MessageWalker.open(client, name)
             await messages.detail_at(0, 0)  # The node's refusal says which grant is missing.
         return queues
+    if is_possibly_incomplete(queues):
+        warnings.append(POSSIBLY_INCOMPLETE)
     readable = []
     for queue in filter(may_have_jobs, queues):
         if not user.may("receive", queue.name):

@@ -14,6 +14,7 @@ from raftq.cli.messages.job_options import AnyQueueArgument, chosen_queues
 from raftq.cli.messages.job_output import shortened
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
+from raftq.client.results import POSSIBLY_INCOMPLETE, is_possibly_incomplete
 
 
 def schedules(
@@ -50,6 +51,8 @@ async def find_schedules(
 ) -> list[SeenSchedule]:
     """Return the schedules of these queues, and add to `warnings`. Raises: RaftqError."""
     summaries = await client.list_queues()
+    if is_possibly_incomplete(summaries) and POSSIBLY_INCOMPLETE not in warnings:
+        warnings.append(POSSIBLY_INCOMPLETE)
     takes_ticks = {each.name for each in summaries if each.config.get("dedup_window_us")}
     search = ScheduleSearch(client)
     await search.read_notes({each.name: each for each in queues}, [each.name for each in summaries])

@@ -22,6 +22,7 @@ from raftq.cli.framework.output import (
     print_json,
     print_result,
     print_text,
+    print_warning,
     printing_client_warnings,
 )
 from raftq.cli.framework.tables import print_table
@@ -39,7 +40,14 @@ from raftq.cli.queues import (
 from raftq.cli.queues.queue_options import CREATE_FLAGS, UPDATE_FLAGS, given
 from raftq.client.client import AsyncClient
 from raftq.client.filter_text import filter_as_json, filter_as_text
-from raftq.client.results import Outlook, PartitionDescription, QueueDescription, QueueSummary
+from raftq.client.results import (
+    POSSIBLY_INCOMPLETE,
+    Outlook,
+    PartitionDescription,
+    QueueDescription,
+    QueueSummary,
+    is_possibly_incomplete,
+)
 from raftq.errors import QueueExists, QueueNotEmpty
 from raftq.limits import MAX_INDEXED_KEYS
 from raftq.queue_options import DEFAULTS, FILTERS_KEY
@@ -122,6 +130,7 @@ def list_queues(
     partition is unavailable, it is a lower bound (`depth_is_partial`) or unknown (null). A log also
     shows the messages that it retains, and its lag: those that some cursor has not passed.
     The table leaves out a log's subscription "default" until something receives from it.
+    While the metadata group has no quorum, it warns, and each JSON line has `possibly_incomplete`.
 
     ```
     raftq queue list --json | jq -r .name
@@ -129,21 +138,27 @@ def list_queues(
     ```
     """
 
-    async def work(client: AsyncClient) -> list[tuple[QueueSummary, depths.QueueDepth]]:
-        found = sorted(await client.list_queues(), key=lambda queue: queue.name)
-        return list(zip(found, await depths.fetch(client, found, servers.timeout), strict=True))
+    async def work(client: AsyncClient) -> tuple[list[QueueSummary], list[depths.QueueDepth]]:
+        found = await client.list_queues()
+        found.sort(key=lambda queue: queue.name)
+        return found, await depths.fetch(client, found, servers.timeout)
 
-    queues = with_client(servers, work)
+    listed, their_depths = with_client(servers, work)
+    queues = list(zip(listed, their_depths, strict=True))
+    mark = {}
+    if is_possibly_incomplete(listed):
+        mark = {"possibly_incomplete": True}
+        print_warning(POSSIBLY_INCOMPLETE, as_json=as_json)
     if as_json:
         for queue, depth in queues:
             figures = {"depth": depth.messages, "depth_is_partial": depth.is_partial}
             log = {"retained_messages": depth.retained_messages, "cursor_lag": depth.cursor_lag}
-            print_json(summary_map(queue) | figures | log)
+            print_json(summary_map(queue) | figures | log | mark)
     elif queues:
         rows = [_listed(queue, depth) for queue, depth in queues]
         headers = [name for name in rows[0] if any(row[name] != "" for row in rows)]
         print_table(headers, [[row[name] for name in headers] for row in rows])
-    else:
+    elif not mark:
         print_text("there are no queues; create one: raftq queue create NAME")
 
 

@@ -22,6 +22,7 @@ from raftq.cli.framework.tables import console
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.filter_text import filter_as_json
+from raftq.client.results import is_possibly_incomplete
 from raftq.errors import RaftqError
 from raftq.wire import operations as ops
 
@@ -50,10 +51,13 @@ class ClusterSnapshot:
     time: float
     nodes: list[ops.NodeStatus]
     queues: list[QueueStats]
+    possibly_incomplete: bool = False
 
 
 def _snapshot_map(snapshot: ClusterSnapshot) -> dict[str, object]:
     fields = asdict(snapshot)
+    if not snapshot.possibly_incomplete:
+        del fields["possibly_incomplete"]
     for queue in fields["queues"]:
         for subscription in queue["subscriptions"].values():
             if subscription["filter"]:
@@ -87,9 +91,11 @@ def top(
     is_live = screen.is_terminal and not (once or as_json or screen.is_dumb_terminal)
 
     async def fetch(client: AsyncClient) -> ClusterSnapshot:
-        queues = [each for each in await client.queue_stats() if fnmatchcase(each.name, pattern)]
+        listed = await client.queue_stats()
+        queues = [each for each in listed if fnmatchcase(each.name, pattern)]
         queues.sort(key=lambda each: (not each.unavailable_partitions, -_SORT_KEYS[sort](each)))
-        return ClusterSnapshot(time.time(), (await client.status())["nodes"], queues)
+        nodes = (await client.status())["nodes"]
+        return ClusterSnapshot(time.time(), nodes, queues, is_possibly_incomplete(listed))
 
     async def watch(client: AsyncClient) -> None:
         snapshot, problem = await fetch(client), ""
@@ -122,6 +128,7 @@ def render(snapshot: ClusterSnapshot, problem: str = "", height: int | None = No
     title = (
         f"{iso(snapshot.time)[11:19]} UTC   nodes up: {sum(node['up'] for node in nodes)}/{len(nodes)}"
         f"   queues: {len(snapshot.queues)}"
+        f"{' (possibly incomplete)' if snapshot.possibly_incomplete else ''}"
         f"   backlog: {decimal(sum(each.backlog_bytes for each in snapshot.queues))}"
     )
     if missing := sum(each.unavailable_partitions for each in snapshot.queues):

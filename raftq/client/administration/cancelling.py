@@ -4,6 +4,7 @@ from typing import Final
 
 from raftq import levels
 from raftq.client.administration.positions import LocatedMessages, MessageReference, locate
+from raftq.client.administration.steps import later_step
 from raftq.client.compat import older_nodes
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, QueueNotFound
@@ -33,6 +34,8 @@ class Cancellation:
                 if located.queue_id is None:
                     raise
                 present = await self._router.recent_queue(self._name, self._seconds)
+                if present.id == located.queue_id:  # That may come from a node that lags.
+                    present = await self._router.current_queue(self._name, self._seconds)
                 if present.id == located.queue_id:
                     raise
 
@@ -41,7 +44,8 @@ class Cancellation:
         cancelled = 0
         for start in range(0, len(pairs), _CANCELLED_TOGETHER):
             page = pairs[start : start + _CANCELLED_TOGETHER]
-            cancelled += await self._cancel(page, located.queue_id)
+            with later_step(has_effect=cancelled > 0):
+                cancelled += await self._cancel(page, located.queue_id)
         return cancelled
 
     async def _cancel(self, pairs: list[list[int]], queue_id: QueueId | None) -> int:

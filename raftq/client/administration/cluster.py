@@ -13,6 +13,7 @@ from typing import Final, TypedDict
 from raftq import levels
 from raftq.backoff import Backoff
 from raftq.client.administration import standbys
+from raftq.client.administration.steps import later_step
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Listing
@@ -168,7 +169,8 @@ class ClusterAdmin:
         pauses, number = _MOVE_POLL_SECONDS.pauses(), move["move"]
         while not (move["finished"] or "blocked" in move):
             await asyncio.sleep(next(pauses))
-            found = [each for each in await self.partition_moves() if each["move"] == number]
+            with later_step():
+                found = [each for each in await self.partition_moves() if each["move"] == number]
             if not found:
                 raise Timeout(f"move {number} is no longer listed", outcome="unknown")
             move = found[0]
@@ -246,7 +248,8 @@ class ClusterAdmin:
             if clock.monotonic() > deadline:
                 raise Timeout(f"{leader} still leads group {group}", outcome="unknown")
             await asyncio.sleep(POLL_SECONDS)
-            leader = (await self._call(request))["leader"]
+            with later_step():
+                leader = (await self._call(request))["leader"]
         return {"group": group, "before": before, "after": name}
 
     async def what_if(self, *names: str) -> Impact:

@@ -3,7 +3,10 @@
 from functools import partial
 
 from raftq import levels
+from raftq.client.administration.steps import later_step
+from raftq.client.administration.subscribing import warn_of_mistaken_patterns
 from raftq.client.compat import older_nodes
+from raftq.client.filter_text import mistaken_patterns
 from raftq.client.results import SubscriptionUpdate
 from raftq.client.transport.routing import Router
 from raftq.errors import Busy, InvalidArgument, ProtocolError, RaftqError, UnsupportedVersion
@@ -26,6 +29,7 @@ async def update_filter(
         raise InvalidArgument(
             "a filter can be replaced, but not removed; to get every message, subscribe under a new name"
         )
+    mistaken = mistaken_patterns(wanted)
     request = partial(ops.UPDATE_SUBSCRIPTION, name=queue, subscription=subscription, filter=text)
     deadline = router.deadline(seconds)
     try:
@@ -36,13 +40,15 @@ async def update_filter(
         raise
     raised_groups = tuple(found["raised_groups"])
     while not (dry_run or found["is_done"]):
-        reply = await router.call(request(revision=found["revision"]), deadline.left())
+        with later_step(has_effect=deadline.unknown):
+            reply = await router.call(request(revision=found["revision"]), deadline.left())
         if reply["is_done"]:
             break
         found = reply
         await deadline.after(
             Busy(f"others keep changing subscription {subscription!r}", outcome="unknown")
         )
+    warn_of_mistaken_patterns(queue, subscription, mistaken)
     return SubscriptionUpdate(
         filter=decode_filter(text),
         previous_filter=decode_filter(found["previous"]),

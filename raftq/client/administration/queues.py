@@ -29,6 +29,7 @@ from raftq.client.administration.stats import (
     with_dead_letter_depth,
     with_dead_letter_links,
 )
+from raftq.client.administration.steps import later_step
 from raftq.client.administration.subscribing import (
     subscribe_request,
     warn_of_mistaken_patterns,
@@ -37,6 +38,7 @@ from raftq.client.administration.subscribing import (
 from raftq.client.administration.unread import check_read
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
+from raftq.client.filter_text import mistaken_patterns
 from raftq.client.options import (
     QueueOptions,
     Start,
@@ -232,6 +234,9 @@ class Administration:
         Raises: QueueNotFound; InvalidArgument for too many or too long labels.
         """
         labels: dict[str, Any] = {"changes": changes, "expected": expected or {}}
+        for field, given in labels.items():
+            if isinstance(given, Mapping):  # The node refuses anything else.
+                labels[field] = dict(given)
         request = ops.UPDATE_LABELS(name=name, **labels)
         return (await self._call(request))["queue"] is not None
 
@@ -587,6 +592,7 @@ class Administration:
         request = subscribe_request(
             name, subscription, start=start, expires_after=expires_after, filter=filter, now=now
         )
+        mistaken = [] if filter is None else mistaken_patterns(filter)
         try:
             reply = await self._call(request)
         except InvalidArgument as error:
@@ -596,7 +602,7 @@ class Administration:
         if newer := reply.get("newer_filter"):
             warn_of_newer_filter(name, subscription, newer)
         elif filter is not None:
-            warn_of_mistaken_patterns(name, subscription, filter)
+            warn_of_mistaken_patterns(name, subscription, mistaken)
             self._router.refresh_soon(name)  # Producers send smaller batches to such a queue.
 
     async def update_subscription(
@@ -625,11 +631,9 @@ class Administration:
             QueueNotFound: The queue does not exist.
             NoQuorum: One of the queue's groups is down.
         """
-        update = await update_filter(
+        return await update_filter(
             self._router, self._seconds, name, subscription, filter, dry_run=dry_run
         )
-        warn_of_mistaken_patterns(name, subscription, filter)
-        return update
 
     async def unsubscribe(self, name: str, subscription: str) -> None:
         """Delete a subscription with its unsettled messages. Other subscriptions keep theirs.
@@ -849,7 +853,9 @@ class Administration:
                 continue
             except RaftqError as error:
                 if older_nodes.lacks_field(error, "call"):
-                    return await self._call(request)  # An older node does it all in one request.
+                    # An older node does it all in one request.
+                    with later_step(has_effect=has_started):
+                        return await self._call(request)
                 if has_started:
                     error.outcome = "unknown"
                 raise

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftq import levels
+from raftq.client.administration.steps import later_step
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Listing
@@ -53,7 +54,8 @@ async def promote(
     numbers = set((await _call(router, request, seconds))["queues"])
     deadline = clock.monotonic() + seconds * SECOND_US
     while True:
-        found = await list_standbys(router, seconds, fresh=True)
+        with later_step():
+            found = await list_standbys(router, seconds, fresh=True)
         rows = [each for each in found if each["queue"]["id"] in numbers]
         if not (opening := [each["name"] for each in rows if each["state"] == "promoting"]):
             return rows
@@ -70,5 +72,6 @@ def check_promoted(rows: list[ops.StandbyStatus]) -> None:
     if left := [each["name"] for each in rows if each["state"] != "promoted"]:
         raise InvalidArgument(
             f"promoted {len(rows) - len(left)} of {counted(len(rows), 'queue')}; there is no complete copy of "
-            f"{', '.join(left)}: let the mirror finish, or promote them empty with force"
+            f"{', '.join(left)}: let the mirror finish, or promote them empty with force",
+            outcome="unknown" if len(left) < len(rows) else "not_applied",
         )

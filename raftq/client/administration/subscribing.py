@@ -2,7 +2,6 @@
 
 import logging
 
-from raftq.client.filter_text import mistaken_patterns
 from raftq.client.options import Start, duration_us, read_start
 from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument
@@ -40,9 +39,9 @@ def subscribe_request(
     return ops.SUBSCRIBE(**fields)
 
 
-def warn_of_mistaken_patterns(queue: str, subscription: str, wanted: Filter) -> None:
-    """Log a warning if the filter would probably drop messages that its author expects."""
-    if mistaken := mistaken_patterns(wanted):
+def warn_of_mistaken_patterns(queue: str, subscription: str, mistaken: list[str]) -> None:
+    """Log a warning if a filter has `mistaken` patterns, and would probably drop messages that its author expects."""
+    if mistaken:
         _log.warning(
             "the filter of subscription %r of queue %r has %s, where * or # matches only itself: "
             "a wildcard is a whole word between dots, as in order.* for one word or order.# for any "

@@ -301,8 +301,10 @@ class Router(ConnectionPool):
         if known is None and before is not None:
             return found
         if known is not None:
-            is_overtaken = known is not before and found.id <= known.id
-            if is_overtaken or (reply.get("unconfirmed") and found.id < known.id):
+            is_replaced = known is not before
+            is_former = found.id < known.id and (is_replaced or reply.get("unconfirmed"))
+            is_late_refresh = found.id == known.id and is_replaced and before is not None
+            if is_former or is_late_refresh:
                 return known
         self._learn(reply)
         return self._queues[name]

@@ -11,6 +11,7 @@ import msgspec
 from async_lru import alru_cache
 
 from raftq.client.encryption import Keyring
+from raftq.client.results import require_complete
 from raftq.errors import InvalidQueueName, QueueNotFound
 from raftq.gateway.federation import GatewayClient
 from raftq.gateway.listing import queue_names
@@ -173,7 +174,7 @@ class SqsCall:
 
     async def sources_of(self, queue: SqsQueue) -> list[str]:
         """The caller's queues that have `queue` as their dead-letter queue."""
-        return await queue_names(self.client, dead_letter_queue=queue.name)
+        return require_complete(await queue_names(self.client, dead_letter_queue=queue.name))
 
     def stored_body(self, queue: SqsQueue, body: bytes) -> bytes:
         """Return the body to publish, encrypted if the gateway does that for this queue; see `sse.py`."""

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.client.encryption import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES
+from raftq.client.results import require_complete
 from raftq.errors import AccessDenied, QueueNotFound
 from raftq.gateway.listing import queue_names
 from raftq.gateway.sqs.call import SqsCall, fetch
@@ -59,7 +60,7 @@ async def waiting_sources(call: SqsCall, name: str) -> list[SqsQueue]:
     if not call.settings.has_key(name):
         return []
     found = []
-    for source in await queue_names(call.client, dead_letter_queue=name):
+    for source in require_complete(await queue_names(call.client, dead_letter_queue=name)):
         with suppress(QueueNotFound):
             found.append(SqsQueue(await call.client.get_queue(source)))
     return found

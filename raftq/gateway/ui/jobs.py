@@ -14,6 +14,7 @@ from raftq.calls.schedules import REMOVED, ScheduleSearch
 from raftq.calls.seen import LISTED_STATES, STATES
 from raftq.calls.situation import read_situation, why_still_running
 from raftq.client.administration.stats import QueueStats
+from raftq.client.results import is_possibly_incomplete
 from raftq.errors import RaftqError
 from raftq.gateway.ui import pages
 from raftq.gateway.ui.job_actions import outcome_of
@@ -96,6 +97,7 @@ async def overview(visit: Visit, params: Params) -> Context:
         "partial": partial,
         "partial_totals": partial_totals,
         "gaps": gaps,
+        "possibly_incomplete": not name and is_possibly_incomplete(all_stats),
         "hidden": sorted(hidden | (queues.keys() - {each.name for each in readable})),
         "searches": [
             each for each in searches if each.seen_tasks or each.unreadable or not each.examined

@@ -5,6 +5,7 @@ from typing import Final
 
 from raftq.client.administration.stats import QueueStats, queue_stats_of, with_dead_letter_depth
 from raftq.client.client import AsyncClient
+from raftq.client.results import Listing
 from raftq.wire import operations as ops
 
 FETCHED_MAX: Final = 10_000
@@ -15,10 +16,10 @@ async def fetch(
     client: AsyncClient, fields: ops.GetStats, enough: int | None = None
 ) -> list[QueueStats]:
     """The matching queues by id: all, or at least `enough`. Raises: RaftqError."""
-    found: list[QueueStats] = []
+    found: Listing[QueueStats] = Listing()
     while True:
         reply = await client._call(ops.QUEUE_STATS(**fields))  # noqa: SLF001
-        found += map(queue_stats_of, reply["queues"])
+        found.add_page(map(queue_stats_of, reply["queues"]), reply)
         if reply["next"] is None or (enough is not None and len(found) >= enough):
             return found
         fields = fields | {"after": reply["next"]}

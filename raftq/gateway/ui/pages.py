@@ -11,7 +11,12 @@ from operator import attrgetter
 from typing import Any, Final
 
 from raftq.client.administration.stats import QueueStats, SubscriptionStats, without_unused_backlog
-from raftq.client.results import DEFAULT_SUBSCRIPTION, KeyBacklog, Reason
+from raftq.client.results import (
+    DEFAULT_SUBSCRIPTION,
+    KeyBacklog,
+    Reason,
+    is_possibly_incomplete,
+)
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, Timeout
 from raftq.fitness.assess import assess
 from raftq.fitness.gather import gather
@@ -76,6 +81,8 @@ def _without_lost_targets(
     visit: Visit, queues: list[QueueStats], known: list[QueueStats]
 ) -> list[QueueStats]:
     """Unlink dead-letter queues that are deleted or unused, so that they show as empty and not as unknown."""
+    if is_possibly_incomplete(known):
+        return queues
     names = {each.name for each in known}
     return [
         replace(each, dead_letter_queue=None)
@@ -117,7 +124,8 @@ async def _all_stats(visit: Visit, status: Status) -> list[QueueStats] | None:
         return None
     if status["queues"] > many_queues.FETCHED_MAX:
         stats = await _within(_STATS_SECONDS, many_queues.fetch(visit.client, {"in_use": True}))
-        stats = stats and many_queues.with_depths(sorted(stats, key=attrgetter("name")), stats)
+        if stats:
+            stats[:] = many_queues.with_depths(sorted(stats, key=attrgetter("name")), stats)
     else:
         seconds = _STATS_SECONDS if lacks_leader(status) else None
         stats = await _within(seconds, visit.client.queue_stats())
@@ -145,6 +153,7 @@ async def _by_age(
         "queues": page if in_use is None else _without_lost_targets(visit, page, in_use),
         "previous_start": 0 if after else None,
         "next_start": page[-1].id if len(found) > len(page) else None,
+        "possibly_incomplete": is_possibly_incomplete(found) or is_possibly_incomplete(in_use),
     }
 
 
@@ -171,6 +180,7 @@ async def queues(sampler: StatsSampler, visit: Visit, params: Params) -> Context
         "search": search,
         "order": order,
         "has_many": has_many,
+        "possibly_incomplete": is_possibly_incomplete(stats),
         "count": None if stats is None else status["queues"] if has_many else len(found),
         "queues": found[start:stop],
         "previous_start": max(start - QUEUES_PER_PAGE, 0) if start else None,

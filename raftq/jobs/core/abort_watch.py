@@ -107,7 +107,7 @@ class AbortWatch:
             self._is_ready.set()
             for _ in range(_LOCAL_POLLS):
                 await asyncio.sleep(_POLL_SECONDS)
-                if await may_exist(self._client, self._log.name):
+                if await may_exist(self._client, self._log.name, accepts_stale=True):
                     break
 
     async def _read(self, found: QueueSummary, on_abort: Callable[[], None]) -> None:

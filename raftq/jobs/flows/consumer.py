@@ -282,7 +282,7 @@ class FlowConsumer:
             with suppress(AccessDenied, QueueNotFound):
                 if await self._targets.has_space(queue):
                     return True
-        if self._is_refused or not await may_exist(self._client, self._name):
+        if self._is_refused or not await may_exist(self._client, self._name, accepts_stale=True):
             return self._leases.busy > 0
         with suppress(AccessDenied, QueueNotFound):
             flows = await self._client.describe_queue(self._name)

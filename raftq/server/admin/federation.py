@@ -154,7 +154,7 @@ async def _set_hold(call: ServerCall, fields: ops.SetHold) -> ops.Empty:
         offset, target = offsets.get(partition, 0), fields["target"]
         return encode_set_hold(SetHold(queue.queue, partition, fields["hold"], offset, target))
 
-    await call.cluster.gather(each_partition(queue, header))
+    await call.cluster.gather(each_partition(queue, header), writes=True)
     return {}
 
 
@@ -165,7 +165,7 @@ async def _remove_hold(call: ServerCall, fields: ops.OfHold) -> ops.Empty:
     def header(partition: Partition) -> bytes:
         return encode_set_hold(SetHold(queue.queue, partition, fields["hold"], None, ""))
 
-    await call.cluster.gather(each_partition(queue, header))
+    await call.cluster.gather(each_partition(queue, header), writes=True)
     return {}
 
 

@@ -134,7 +134,8 @@ async def _cancel(call: ServerCall, fields: ops.Cancel) -> ops.Cancelled:
         ops.GROUP_PROPOSE(group=queue.groups[at], header=encode(partition=at, offsets=offsets))
         for at, offsets in chosen.items()
     ]
-    return {"cancelled": sum(reply["count"] for reply in await call.cluster.gather(parts))}
+    replies = await call.cluster.gather(parts, writes=True)
+    return {"cancelled": sum(reply["count"] for reply in replies)}
 
 
 @serves(ops.CURSORS)
@@ -203,7 +204,7 @@ async def _begin_in_added(call: ServerCall, fields: ops.CommitCursor) -> None:
 async def _drop_cursor(call: ServerCall, fields: ops.DropCursor) -> ops.Empty:
     queue = call.queue(fields["name"])
     header = partial(_set_cursor, queue, fields["cursor"], None)
-    await call.cluster.gather(each_partition(queue, header))
+    await call.cluster.gather(each_partition(queue, header), writes=True)
     return {}
 
 

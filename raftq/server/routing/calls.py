@@ -16,6 +16,7 @@ from raftq.ids import METADATA_GROUP, GroupId
 from raftq.limits import MAX_ANSWER_BYTES
 from raftq.machine import Buffer
 from raftq.metadata import Command, encode
+from raftq.outcomes import combined
 from raftq.server.context import NodeContext
 from raftq.server.routing.eager import EagerSignal
 from raftq.server.routing.request import Request
@@ -194,17 +195,24 @@ class NodeCalls:
     async def gather(
         self, parts: Sequence[ops.Call[Reply]], *, writes: bool = False
     ) -> list[Reply]:
-        """Like `each`, but the first failure is raised at once, as a WireError of the whole.
+        """Like `each`, but a failure is raised, as a WireError of the whole.
 
-        With `writes`, its outcome is unknown if another part may succeed.
+        With `writes`, its outcome is unknown if another part may have an effect. To learn that, a
+        refusal waits for the other parts. Every other failure is raised at once.
         """
-        results = await self._collect([(part, None) for part in parts], until_error=True)
+
+        def is_decisive(error: WireError) -> bool:
+            return not writes or not isinstance(error, RaftqError) or error.retriable
+
+        results = await self._collect([(part, None) for part in parts], until=is_decisive)
         replies = {at: each for at, each in results.items() if not isinstance(each, WireError)}
-        for error in results.values():
-            if isinstance(error, WireError):
-                is_local = not isinstance(error, RaftqError) or error.retriable
-                is_partial = len(parts) > 1 and (is_local or any(replies.values()))
-                raise whole_error(error, may_have_effect=writes and is_partial)
+        if failures := [each for each in results.values() if isinstance(each, WireError)]:
+            failures.sort(key=is_decisive, reverse=True)
+            error = failures[0]
+            if isinstance(error, RaftqError):
+                error = combined([each for each in failures if isinstance(each, RaftqError)])
+            is_partial = len(parts) > 1 and (is_decisive(error) or bool(replies))
+            raise whole_error(error, may_have_effect=writes and is_partial)
         return [replies[at] for at in range(len(parts))]
 
     async def responding(self, nodes: Iterable[str], fields: ops.Call[Reply]) -> dict[str, Reply]:
@@ -221,9 +229,12 @@ class NodeCalls:
         return list(replies.values())
 
     async def _collect(
-        self, requests: list[tuple[ops.Call[Reply], str | None]], *, until_error: bool = False
+        self,
+        requests: list[tuple[ops.Call[Reply], str | None]],
+        *,
+        until: Callable[[WireError], bool] = lambda _: False,
     ) -> dict[int, Reply | WireError]:
-        """The results by position, up to the first error if `until_error`."""
+        """The results by position, up to the first error for which `until` holds."""
         loop = self._context.loop
         results: dict[int, Reply | WireError] = {}
         ended, is_complete = EagerSignal[None](loop=loop), not requests
@@ -232,7 +243,9 @@ class NodeCalls:
             nonlocal is_complete
             if not is_complete:
                 results[at] = result
-                if len(results) == len(requests) or (until_error and isinstance(result, WireError)):
+                if len(results) == len(requests) or (
+                    isinstance(result, WireError) and until(result)
+                ):
                     is_complete = True
                     loop.call_soon(ended.set, None)
 

@@ -107,26 +107,35 @@ class Router:
             request.fail(error)
         elif (leader := self.leading(METADATA_GROUP)) is not None:
             # A leader that was deposed without noticing lacks the queues that its successor has created.
-            self._repeat_after_read(request, leader)
+            self._refuse_after_read(request, error, leader)
         elif request.hops < forwarding.HOPS_MAX:
             self.forward(request, METADATA_GROUP)
         else:
             request.fail(Busy(f"{error}, as far as this node knows"))
 
-    def _repeat_after_read(self, request: Request, leader: Group) -> None:
-        """Handle the request again after a linearizable read. Concurrent reads share a round of heartbeats."""
+    def _refuse_after_read(self, request: Request, missing: QueueNotFound, leader: Group) -> None:
+        """Fail the request after a linearizable read, or start it over if the metadata has changed by then.
 
-        def repeat(error: object) -> None:
+        Concurrent reads share a round of heartbeats.
+        """
+        machine = self._context.metadata.machine
+        assert machine is not None, "the metadata leader has the metadata"
+        version = machine.version
+        missing.__traceback__ = None  # Its frames would form a cycle with the request's data.
+
+        def decide(error: object) -> None:
             if request.is_answered or self._context.stopped:
                 return
             if isinstance(error, RaftqError):
                 request.fail(error)
+            elif machine.version == version:
+                request.fail(missing)
             else:
                 request.has_current_metadata = True
                 self.handle(request)
 
         def read_ended(error: object, _position: object) -> None:
-            self._context.loop.call_soon(repeat, error)  # Outside the group's Ready loop.
+            self._context.loop.call_soon(decide, error)  # Outside the group's Ready loop.
 
         leader.read(read_ended)
 

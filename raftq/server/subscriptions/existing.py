@@ -33,7 +33,9 @@ async def renew_if_complete(call: ServerCall, queue: Queue, wanted: Subscription
     if not expiring:
         return bool(confirmed)
     header = encode_renew_subscription(queue.queue, name)
-    await call.cluster.gather([ops.GROUP_PROPOSE(group=group, header=header) for group in expiring])
+    await call.cluster.gather(
+        [ops.GROUP_PROPOSE(group=group, header=header) for group in expiring], writes=True
+    )
     # It may have begun to expire before the use was recorded.
     return bool(await _confirmed_specs(call, queue, name))
 
