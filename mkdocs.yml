@@ -65,6 +65,7 @@ nav:
       - Add hooks to a worker: guide/workers/hooks.md
       - Stop, restart and monitor workers: guide/workers/deploying.md
       - Retries and dead letters: guide/retries.md
+      - Stop work on a lost message: guide/lost-messages.md
       - Keep order per key: guide/delivery.md
       - Prioritize messages: guide/priorities.md
       - Deduplicate messages: guide/deduplication.md

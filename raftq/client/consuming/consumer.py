@@ -19,6 +19,7 @@ Rules:
 4. Iteration yields to the event loop regularly, even if the handler never does.
 5. Only `take_ready` and `ack_nowait` may be called from other threads.
 6. The consumer checks the queue's options while it receives or buffers messages.
+7. A second close waits for the first. Otherwise a client would disconnect before the last acks.
 """
 
 import asyncio
@@ -58,6 +59,7 @@ from raftq.client.options import duration_us, shown, visibility_us
 from raftq.client.ports import SECOND_US, Outside
 from raftq.client.transport.misuse import wrong_loop_error
 from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.wait_queue import TimedSemaphore
 from raftq.errors import InvalidArgument, RaftqError, StaleReceipt
 from raftq.failures import OVERDUE
 from raftq.limits import MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
@@ -81,6 +83,9 @@ YIELD_ITERATIONS: Final = 10
 
 REVOKE_SECONDS: Final = 1.0
 """How long closing waits for the responses to its cancelled long polls. Later messages are requeued anyway."""
+
+_TURN_SECONDS: Final = 3_600.0
+"""A caller that waits behind others in the iteration renews its wait this often."""
 
 _REQUEUE_SKIPPED_SECONDS: Final = 5.0
 """Longer than an election. After that, a group that is down no longer holds up fetching from others."""
@@ -125,12 +130,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._auto_ack = auto_ack
         self._reconnects = reconnect
         self._reconnect = Reconnector(outside, queue, enabled=reconnect)
-        self.feed = ConsumerFeed[AnyMessage](
-            queue,
-            self._clock.monotonic,
-            _checked_prefetch(prefetch),
-            _checked_prefetch_bytes(prefetch_bytes),
-        )
+        limits = _checked_prefetch(prefetch), _checked_prefetch_bytes(prefetch_bytes)
+        self.feed = ConsumerFeed[AnyMessage](queue, self._clock.monotonic, *limits)
         """Internal: the buffered messages and the demand for more, as the scheduler sees them."""
         self._scheduler = MessageScheduler(self._clock.monotonic)
         self._scheduler.feeds.append(self.feed)
@@ -151,7 +152,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         """Internal: what has ended the iteration."""
         self._wake_reader = asyncio.Event()
         """Wakes the first caller that waits in the iteration; the others wait for `_first_reader`."""
-        self._first_reader = asyncio.Lock()
+        self._first_reader = TimedSemaphore(1)
         self._has_demand = asyncio.Event()
         """Wakes the fetching task while no `ReceiveFlow` is running."""
         self._flow: ReceiveFlow[AnyMessage] | None = None
@@ -176,7 +177,6 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._busy_since: int | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = asyncio.Lock()
-        """A second close waits for the first. Otherwise a client would disconnect before the last acks."""
         self._close_calls = 0
         self.is_open = False
 
@@ -404,10 +404,12 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self.changed()
         try:
             self._collect()
-            if self._first_reader.locked():
+            if self._first_reader.holders:
                 # Wake the first reader: this one may have settled the message that blocked it.
                 self._wake_reader.set()
-            async with self._first_reader:
+            while not await self._first_reader.acquire(_TURN_SECONDS):
+                pass
+            try:
                 while True:
                     self._admit()
                     if message := self.take_ready():
@@ -422,6 +424,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                     self._wake_fetcher()
                     self._wake_reader.clear()
                     await self._wake_reader.wait()
+            finally:
+                self._first_reader.release()
         except asyncio.CancelledError:
             self.feed.caller_left(gave_up=True)
             raise

@@ -6,15 +6,14 @@ messages, and the old delivery then means nothing in the new queue.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, Final
 
 from raftq.client.consuming.settle import (
     RangesByTarget,
     SettleAction,
     Settling,
-    partly_applied,
     unapplied_items,
 )
 from raftq.client.message import Target
@@ -25,6 +24,7 @@ from raftq.client.transport.routing import Router
 from raftq.client.transport.session import ANY_SESSION, REQUEUE_SECONDS, Sessions
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.ids import QueueId
+from raftq.partial_effects import after_effect
 from raftq.task_groups import cancel_all
 from raftq.wire import operations as ops
 from raftq.wire.requests import NACK, SettleItem
@@ -45,17 +45,6 @@ async def queue_with_id(router: Router, name: str, queue: int, seconds: float) -
             info = queue_info(reply["queues"][0])
         return info if info.id == queue else None
     return None
-
-
-@contextmanager
-def _continuing(*, is_partly_applied: bool) -> Iterator[None]:
-    """Send the rest of a request. An error is about all its ranges, so it must not deny an applied part."""
-    try:
-        yield
-    except RaftqError as error:
-        if not is_partly_applied:
-            raise
-        raise partly_applied(error) from error
 
 
 class FollowingSettling(Settling):
@@ -80,7 +69,7 @@ class FollowingSettling(Settling):
             stale = await super().send(deadline, target, items, action)
         except QueueNotFound as error:
             rest = unapplied_items(error, items)
-            with _continuing(is_partly_applied=rest != items):
+            with after_effect(has_effect=rest != items):
                 return await self._send_on(deadline, target, rest, action)
         if not stale:
             return stale
@@ -90,7 +79,7 @@ class FollowingSettling(Settling):
                 destination = await self._follow(target.queue, target.queue_id)
         if destination is None:
             return stale
-        with _continuing(is_partly_applied=stale != items):
+        with after_effect(has_effect=stale != items):
             return await self._send_on(deadline, target, stale, action)
 
     async def _send_on(
@@ -123,7 +112,7 @@ class FollowingSettling(Settling):
         for group, partitions in info.by_group().items():
             if some := [item for item in items if item.partition in partitions]:
                 here = target._replace(group=group, session=ANY_SESSION)
-                with _continuing(is_partly_applied=has_sent):
+                with after_effect(has_effect=has_sent):
                     stale += await self.send(deadline, here, some, action)
                 has_sent = True
         return stale

@@ -21,7 +21,7 @@ from raftq.client.consuming.receive import (
     Receiver,
     check_receive,
 )
-from raftq.client.consuming.settle import error_about, partly_applied
+from raftq.client.consuming.settle import error_about
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import BaseMessage
 from raftq.client.options import duration_us, text_bytes
@@ -37,6 +37,7 @@ from raftq.errors import InvalidArgument, NoQuorum, QueueNotFound, RaftqError
 from raftq.ids import GroupId, SessionId
 from raftq.limits import MAX_LEASES, VISIBILITY_MICROS_MAX
 from raftq.outcomes import combined
+from raftq.partial_effects import after_effect
 from raftq.task_groups import together
 from raftq.text.parsing import Duration
 from raftq.wire import leases, requests
@@ -372,10 +373,9 @@ class Leasing:
                 if self._router.latest(info) is info:
                     return purged
                 info = self._router.latest(info)  # A partition may have moved past the requests.
-        except RaftqError as error:
-            if not purged:
+        except RaftqError:
+            with after_effect(has_effect=purged > 0):
                 raise
-            raise partly_applied(error) from error
 
     async def _settle_leases(
         self,

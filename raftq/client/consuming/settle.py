@@ -188,13 +188,6 @@ def error_about(error: RaftqError, failed: Iterable[object]) -> RaftqError:
     return own
 
 
-def partly_applied(error: RaftqError) -> RaftqError:
-    """Return a copy of the error for a call that has had some effect, and cannot say which."""
-    whole = error_about(error, ())
-    whole.outcome = "unknown"
-    return whole
-
-
 def settle_error(errors: Sequence[RaftqError]) -> RaftqError:
     """Combine the errors of a call's parts. It is StaleReceipt only if no message is left to retry."""
     whole = combined(sorted(errors, key=lambda error: isinstance(error, StaleReceipt)))
