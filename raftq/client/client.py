@@ -4,13 +4,13 @@ Connections open on first use; entering the block only checks that a node respon
 within `timeout` seconds, plus any `wait`.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 from ssl import SSLContext
-from typing import Final, Generic, Literal, Self, Unpack
+from typing import Final, Generic, Literal, Self, TypeVar, Unpack
 
-from raftq.batch import Headers
+from raftq.batch import Headers, decode_headers, encode_headers
 from raftq.client import tracing
 from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.administration.queues import Administration
@@ -28,17 +28,24 @@ from raftq.client.hybrid_clock import HybridClock
 from raftq.client.ledger import LedgerWriter
 from raftq.client.lifetime import ClientResources, ManagedClient
 from raftq.client.message import AnyMessage, BaseMessage, Message, Settler, WrapSettler
-from raftq.client.options import ManyOptions, MessageOptions, Start, visibility_us
+from raftq.client.options import ManyOptions, MessageExtras, MessageOptions, Start, visibility_us
 from raftq.client.ports import Outside, real_outside
 from raftq.client.producing.direct import DirectProducer
-from raftq.client.producing.many import check_extras
+from raftq.client.producing.encoding import (
+    Envelope,
+    MessageColumns,
+    as_bytes,
+    checked_key,
+    encode_many,
+    envelope_of,
+)
 from raftq.client.producing.producer import DEFAULT_WINDOW, Producer
 from raftq.client.producing.receipts import Receipt, Receipts
 from raftq.client.reading.by_key import KeyHistory, KeyRead
 from raftq.client.reading.key_pages import KeyPages
 from raftq.client.reading.partition import UnpackSettings
 from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.client.transactions.append import PreparedAppend, prepare_append
+from raftq.client.transactions.append import AppendArguments, PreparedAppend
 from raftq.client.transactions.appender import Appender
 from raftq.client.transactions.commit import ClientParts
 from raftq.client.transactions.committer import Committer
@@ -53,12 +60,15 @@ from raftq.client.transport.url import parse_url
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
 from raftq.filters import Filter, copy_filter, encode_filter
 from raftq.ids import QueueId
+from raftq.outcomes import combined
 from raftq.placement.partitioner import partition_for
 from raftq.reserved_names import DEAD_QUEUE_HEADER, DEAD_REASON_HEADER
 from raftq.text.parsing import Duration, Size, parse_duration
 from raftq.wire.control import check_subscription
 
 DEFAULT_TIMEOUT: Final = 30.0
+
+Sent = TypeVar("Sent")
 
 _NAME: Final = "raftq-python"
 
@@ -225,18 +235,17 @@ class BaseClient(
         if tracing.is_enabled and tracing.is_outermost():
             work = partial(self.send, queue, body, key=key, **options)
             return await tracing.SendSpan(queue, self._router.server, headers).send(work)
-        try:
-            producer = self._producers.get(queue) or await self._producer(queue)
-            try:
-                return await producer.send(body, key=key, headers=headers, **options)
-            except QueueNotFound as error:
-                producer = await self._replace_producer(queue, producer, error)
-            return await producer.send(body, key=key, headers=headers, **options)
-        except QueueNotFound as error:
-            other = self._fallback_queue(queue, error)
-        headers = _fallback_headers(queue, headers)
-        kept: MessageOptions = {"timestamp": options.get("timestamp")}
-        return await self.send(other, body, key=key, headers=headers, **kept)
+        body = as_bytes(body)
+        envelope = envelope_of(key, headers, options, self._outside.clock)
+
+        def send(producer: Producer) -> Awaitable[Receipt]:
+            if producer.queue == queue:
+                return producer.send_encoded(body, envelope)
+            marked = _fallback_headers(queue, envelope.headers)
+            extras = MessageExtras(time=envelope.extras.time)
+            return producer.send_encoded(body, Envelope(envelope.key, marked, extras))
+
+        return await self._publish(queue, 1, send)
 
     async def send_many(
         self,
@@ -258,30 +267,42 @@ class BaseClient(
 
         Raises:
             RaftqError: The first error of any batch, as for `send`. Its `failed` lists the
-                positions of all unacknowledged messages.
+                positions of all unacknowledged messages. Its `outcome` is unknown if that of any of them is.
         """
         if tracing.is_enabled and tracing.is_outermost():
             work = partial(self.send_many, queue, bodies, keys=keys, **options)
             return await tracing.batch_span(queue, self._router.server, headers, bodies).send(work)
+        messages = encode_many(bodies, keys, headers, options, self._outside.clock)
+        count = len(messages.bodies)
+
+        def send(producer: Producer) -> Awaitable[Receipts]:
+            if producer.queue == queue:
+                return producer.send_columns(messages)
+            marked = [_fallback_headers(queue, each) for each in messages.headers or [b""] * count]
+            return producer.send_columns(
+                MessageColumns(messages.bodies, messages.keys, marked, messages.times)
+            )
+
+        return await self._publish(queue, count, send)
+
+    async def _publish(
+        self, queue: str, count: int, send: Callable[[Producer], Awaitable[Sent]]
+    ) -> Sent:
+        """Send `count` messages to the queue, or to a new queue of its name, or else to the fallback queue."""
+        refusals: list[RaftqError] = []
         try:
-            producer = self._producers.get(queue) or await self._producer(queue)
-            try:
-                return await producer.send_many(bodies, keys=keys, headers=headers, **options)
-            except QueueNotFound as error:
-                if _were_some_sent(error, bodies):
-                    raise
-                producer = await self._replace_producer(queue, producer, error)
-            return await producer.send_many(bodies, keys=keys, headers=headers, **options)
-        except QueueNotFound as error:
-            if _were_some_sent(error, bodies):
-                raise
-            other = self._fallback_queue(queue, error)
-        if headers is None or isinstance(headers, Mapping):
-            headers = _fallback_headers(queue, headers)
-        else:
-            headers = [_fallback_headers(queue, each) for each in headers]
-        kept: ManyOptions = {"timestamp": options.get("timestamp")}
-        return await self.send_many(other, bodies, keys=keys, headers=headers, **kept)
+            producer = self._producers.get(queue) or await self._producer_or_fallback(queue)
+            while True:
+                try:
+                    return await send(producer)
+                except QueueNotFound as error:
+                    if 0 < len(error.failed) < count:
+                        raise  # Sending all of them again would duplicate some.
+                    refusals.append(error)
+                    producer = await self._replace_producer(producer, error)
+        except RaftqError as error:
+            error.outcome = combined([error, *refusals]).outcome
+            raise
 
     async def append(
         self,
@@ -322,16 +343,18 @@ class BaseClient(
                 expected_queue_id=expected_queue_id,
             )  # fmt: skip
             return await tracing.batch_span(log, self._router.server, headers, bodies).send(work)
-        given = (log, bodies, keys, headers, partition, expected_offset, expected_versions)
-        append = await prepare_append(self._router, self.timeout, *given, expected_queue_id)
+        messages = encode_many(bodies, keys, headers, {}, self._outside.clock)
+        arguments = AppendArguments(
+            log, messages, partition, expected_offset, expected_versions, expected_queue_id
+        )
+        append = await arguments.prepare(self._router, self.timeout)
         try:
             return await self._commit_append(append)
         except QueueNotFound as error:
             if error.outcome != "not_applied":
                 raise
-        # The queue may have been created again.
-        append = await prepare_append(self._router, self.timeout, *given, expected_queue_id)
-        return await self._commit_append(append)
+        await self._router.current_queue(log, self.timeout)  # It may have been created again.
+        return await self._commit_append(await arguments.prepare(self._router, self.timeout))
 
     async def _commit_append(self, append: PreparedAppend) -> Receipts:
         receipts = await self._appender.append(append, self.timeout)
@@ -388,6 +411,8 @@ class BaseClient(
 
     async def _producer(self, queue: str) -> Producer:
         """Open the producer that all sends to a queue share."""
+        if queue in self._producers:
+            return self._producers[queue]
         info = await self._router.queue(queue, self.timeout, refresh=True)
         if queue not in self._producers:  # Of concurrent first sends, only one builds it.
             producer = Producer(self._router, self._times, queue, seconds=self.timeout)
@@ -408,21 +433,26 @@ class BaseClient(
             return None
         return producer.lend()
 
-    async def _replace_producer(
-        self, queue: str, old: Producer, missing: QueueNotFound
-    ) -> Producer:
-        """Open a new shared producer for a queue that was deleted and recreated after `old` was opened.
+    async def _producer_or_fallback(self, queue: str) -> Producer:
+        try:
+            return await self._producer(queue)
+        except QueueNotFound as error:
+            return await self._producer(self._fallback_queue(queue, error))
 
-        Raises: QueueNotFound if the queue was not recreated.
-        """
-        self._router.forget(queue)
-        self._receivers.forget(queue)
+    async def _replace_producer(self, old: Producer, missing: QueueNotFound) -> Producer:
+        """Return the shared producer to use after that of a deleted queue. Raises: QueueNotFound if there is none."""
+        queue = old.queue
         if self._producers.get(queue) is old:
             del self._producers[queue]
+            self._router.forget(queue)
+            self._receivers.forget(queue)
             old.stop(QueueNotFound(f"queue {queue!r} was deleted"))
-        if (await self._router.queue(queue, self.timeout)).id == old.queue_id:
-            raise missing
-        return await self._producer(queue)
+        try:
+            if (await self._router.current_queue(queue, self.timeout)).id != old.queue_id:
+                return await self._producer(queue)
+        except QueueNotFound as error:
+            missing = error
+        return await self._producer(self._fallback_queue(queue, missing))
 
     # --- Receiving ---------------------------------------------------------------------------
 
@@ -627,8 +657,7 @@ class BaseClient(
             InvalidArgument: The key is empty, too long or not bytes.
             QueueNotFound: The queue does not exist.
         """
-        check_extras([key], None)
-        if not key:
+        if not checked_key(key):
             raise InvalidArgument("a message without a key may go to any partition; give a key")
         info = await self._router.recent_queue(queue, self.timeout)
         return partition_for(key, len(info.groups))
@@ -765,16 +794,11 @@ class AsyncClient(BaseClient[Message]):
         )
 
 
-def _fallback_headers(queue: str, headers: Headers | None) -> Headers:
+def _fallback_headers(queue: str, encoded: bytes) -> bytes:
     """Add the headers that tell the fallback queue's consumers which queue was missing."""
     origin = {DEAD_QUEUE_HEADER: queue, DEAD_REASON_HEADER: "queue_missing"}
-    return {**(headers or {}), **origin}
+    return encode_headers({**decode_headers(encoded), **origin})
 
 
 def _many(messages: Messages) -> Iterable[BaseMessage]:
     return (messages,) if isinstance(messages, BaseMessage) else messages
-
-
-def _were_some_sent(error: QueueNotFound, bodies: Sequence[bytes]) -> bool:
-    """Whether the queue was deleted in mid-call, so that resending every message would duplicate some."""
-    return 0 < len(error.failed) < len(bodies)

@@ -15,9 +15,15 @@ from raftq.batch import Headers, read_header, with_queue
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.options import MessageOptions
 from raftq.client.ports import SECOND_US
+from raftq.client.producing.encoding import (
+    Envelope,
+    encode_many,
+    envelope_of,
+)
 from raftq.client.producing.identity import ProducerIdentity
+from raftq.client.producing.many import Results
 from raftq.client.producing.outgoing import OutgoingBatch
-from raftq.client.producing.producer import BUFFER_BYTES, Producer, Results
+from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import Receipts
 from raftq.client.producing.send_queue import SendQueue
 from raftq.client.transport.queue_info import QueueInfo
@@ -104,12 +110,21 @@ class PartProducer(Producer):
     async def send_one(
         self, body: bytes, key: bytes | None, headers: Headers | None, options: MessageOptions
     ) -> tuple[Receipts, int]:
+        return await self.send_one_encoded(body, envelope_of(key, headers, options, self._clock))
+
+    def try_send_many(
+        self, bodies: Any, keys: Any, headers: Any, *, is_bounded: bool, **options: Any
+    ) -> Any:
+        return self.try_send_columns(
+            encode_many(bodies, keys, headers, options, self._clock), is_bounded=is_bounded
+        )
+
+    async def send_one_encoded(self, body: bytes, envelope: Envelope) -> tuple[Receipts, int]:
         """Send one message, as `send` does. Return the receipts of its batch, and its position in them."""
-        if self._buffered >= BUFFER_BYTES:
-            await self._wait_for_space()
-        batch, position = self._add(body, key, headers, options)
-        batch.is_bounded = True  # A caller waits, so progress does not extend the timeout.
+        added = self._offer(body, envelope, is_awaited=True)
+        batch, position = added if isinstance(added, tuple) else await added
         await batch.wait(self._loop)
+        batch, position = batch.locate(position)
         if batch.error is None or (result := await self._confirm(batch)) is batch.error:
             return Receipts.of_batch(batch), position
         if isinstance(result, RaftqError):

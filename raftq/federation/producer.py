@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple, Self, Unpack
 from raftq.batch import Headers
 from raftq.client import tracing
 from raftq.client.options import ManyOptions, MessageOptions, read_options
+from raftq.client.producing.encoding import as_bytes, check_extras
 from raftq.client.producing.failures import SubmitFailures
-from raftq.client.producing.many import as_bytes, check_extras
 from raftq.client.producing.producer import BUFFER_BYTES, too_large_error
 from raftq.client.transport.retry import final_error
 from raftq.env.process import thread_id

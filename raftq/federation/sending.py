@@ -10,8 +10,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple, cast, overload
 
 from raftq.client.options import MessageOptions, each, each_key, read_many_options
-from raftq.client.producing.many import check_extras
-from raftq.client.producing.producer import DEFAULT_WINDOW, Results
+from raftq.client.producing.encoding import check_extras
+from raftq.client.producing.many import Results
+from raftq.client.producing.producer import DEFAULT_WINDOW
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftq.calls.format import Call, encode, shortest_body, with_arguments_of
 from raftq.client.options import Moment, duration_us, parse_timestamp_us, shown
 from raftq.client.ports import SECOND_US
-from raftq.client.producing.many import check_extras
+from raftq.client.producing.encoding import check_extras
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.task_options import key_bytes

@@ -7,7 +7,7 @@ from typing import Any, Final
 from raftq.calls.timing import Timing, micros_of
 from raftq.client.options import duration_us, read_options, shown
 from raftq.client.ports import SECOND_US
-from raftq.client.producing.many import check_extras
+from raftq.client.producing.encoding import check_extras
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument

@@ -21,6 +21,9 @@ import raftq
 from raftq.client.blocking import lone_sends
 from raftq.client.options import read_options
 from raftq.client.producing import producer
+from raftq.client.producing.encoding import (
+    Envelope,
+)
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.transport import borrowed_connection, connection
 from raftq.embedded import Cluster, Node
@@ -473,7 +476,7 @@ def test_the_short_encoding_of_one_message_drops_no_option(options, monkeypatch)
     def encoded():
         extras, shared = read_options(options, 2 * 10**15)
         batch = OutgoingBatch(until=0, shared=shared)
-        batch.add(b"body", None, None, extras)
+        batch.add(b"body", Envelope(extras=extras, shared=shared))
         batch.producer, batch.sequence, batch.time = 1, 0, 10**15 + 1
         return batch.encode(7, 0)
 

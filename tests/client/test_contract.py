@@ -38,10 +38,10 @@ INTERNAL = {
         "finish_suspect",
     ),
     *("settle_ack", "settle_nack", "settle_extend", "settled", "ack_nowait", "take_ready", "join"),
-    *("batch_done", "other_send_queue", "ended", "is_done", "stop", "try_send_many", "is_open"),
+    *("batch_done", "other_send_queue", "ended", "is_done", "stop", "try_send_columns", "is_open"),
     *("when_done", "review", "is_unsettled"),
     *("has_unsettled", "is_idle", "may_store_more", "discard", "lend"),
-    *("start", "drain", "log_failures", "send_encoded", "send_columns", "split", "place"),
+    *("start", "drain", "log_failures", "send_encoded", "send_columns"),
 }
 """Calls between the parts of the library."""
 ASYNC_ONLY = {"open", "cancel_if_lost"}

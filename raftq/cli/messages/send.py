@@ -28,7 +28,7 @@ from raftq.cli.messages.send_json import MessageParser
 from raftq.cli.messages.send_progress import InputSender, SendProgress
 from raftq.client.client import AsyncClient
 from raftq.client.options import read_options
-from raftq.client.producing.many import check_extras
+from raftq.client.producing.encoding import check_extras
 from raftq.env.clock import RealClock
 from raftq.errors import InvalidArgument
 from raftq.text.parsing import parse_timestamp

@@ -10,10 +10,12 @@ from typing import Any, Final, NamedTuple
 
 from raftq.batch import Headers
 from raftq.client.hybrid_clock import HybridClock
-from raftq.client.options import NOTHING, PLAIN, MessageOptions, read_options
+from raftq.client.options import MessageOptions
 from raftq.client.ports import SECOND_US
-from raftq.client.producing.lifetimes import warn_if_never_due
-from raftq.client.producing.many import check_extras
+from raftq.client.producing.encoding import (
+    envelope_of,
+)
+from raftq.client.producing.lifetimes import warn_if_one_never_due
 from raftq.client.producing.outgoing import OutgoingBatch, sent_batch
 from raftq.client.producing.receipts import Receipt, receipt_of
 from raftq.client.producing.send_queue import LentSendQueue, publish_parts
@@ -90,19 +92,15 @@ class DirectProducer:
         body, key, headers, options = message
         if type(body) is not bytes or len(body) > self._body_bytes_max:
             return None
-        if key or headers:
-            check_extras([key], [headers])
+        envelope = envelope_of(key, headers, options, self._clock)
         time = self._times.now_if_steady()  # None unless the wall clock alone gives the time.
         if time is None:
             return None
-        extras, shared = PLAIN, NOTHING  # The message's and the batch's options: none.
         if options:
-            extras, shared = read_options(options, time)
-            if (due := extras.due or shared.delay_us) or shared.ttl_us:
-                warn_if_never_due(self._queue, due=due, ttl_us=shared.ttl_us, now=time)
+            warn_if_one_never_due(self._queue, envelope, self._clock)
         now = self._clock.monotonic()
-        batch = OutgoingBatch(until=now + self._seconds_us, shared=shared)
-        batch.add(body, key, headers, extras)
+        batch = OutgoingBatch(until=now + self._seconds_us, shared=envelope.shared)
+        batch.add(body, envelope)
         batch.is_bounded = True  # Progress does not postpone its deadline.
         batch.time = time
         batch.sent_us = now

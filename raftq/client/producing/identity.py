@@ -66,6 +66,11 @@ class ProducerIdentity:
         """The Raft group that hosts the partition, as far as the client knows; partitions can move."""
         return self._router.latest(self.queue).groups[self._partition]
 
+    def known_queue(self) -> QueueInfo:
+        """Return the queue's metadata as the client last saw it."""
+        known = self._router.known(self.queue.name)
+        return known if known is not None and known.id == self.queue.id else self.queue
+
     def stored_in(self, group: GroupId) -> None:
         """Note the group that took a batch. If it is another, look up where the partition is now."""
         if group != self.group:

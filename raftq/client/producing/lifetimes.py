@@ -5,8 +5,12 @@ from functools import lru_cache
 from itertools import repeat
 from typing import Final
 
-from raftq.client.options import ManyExtras
+from raftq.client.producing.encoding import (
+    Envelope,
+    MessageColumns,
+)
 from raftq.client.transport.queue_info import QueueInfo
+from raftq.env import Clock
 from raftq.limits import DELAY_MICROS_MAX
 
 _log: Final = logging.getLogger("raftq.client")
@@ -29,13 +33,19 @@ def warn_if_never_due(queue: QueueInfo, *, due: int, ttl_us: int, now: int) -> N
         _warn(queue.name, "the queue's retain_seconds")
 
 
-def warn_if_any_never_due(queue: QueueInfo, extras: ManyExtras, now: int) -> None:
-    shared = extras.shared
-    if extras.expire is None and extras.due is None:
+def warn_if_one_never_due(queue: QueueInfo, envelope: Envelope, clock: Clock) -> None:
+    due, ttl_us = envelope.extras.due or envelope.shared.delay_us, envelope.shared.ttl_us
+    if due or ttl_us:
+        warn_if_never_due(queue, due=due, ttl_us=ttl_us, now=clock.wall())
+
+
+def warn_if_any_never_due(queue: QueueInfo, messages: MessageColumns, now: int) -> None:
+    shared = messages.shared
+    if messages.expire is None and messages.due is None:
         warn_if_never_due(queue, due=shared.delay_us, ttl_us=shared.ttl_us, now=now)
         return
-    dues = extras.due or repeat(shared.delay_us)
-    ttls = extras.expire or repeat(shared.ttl_us)
+    dues = messages.due or repeat(shared.delay_us)
+    ttls = messages.expire or repeat(shared.ttl_us)
     for due, ttl_us in zip(dues, ttls, strict=False):
         warn_if_never_due(queue, due=due, ttl_us=ttl_us, now=now)
 

@@ -1,14 +1,28 @@
 """Defines the batch that a producer fills and sends: its message columns, its waiters and its result.
 
+Producers, transactions and appends all fill batches by one rule: a message that does not fit begins the next.
 A column is allocated, and backfilled, only when its first value arrives.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftq.batch import KEEPS_AGE, Headers, dedup_hash, encode, encode_one, read_identity
+from raftq.batch import (
+    KEEPS_AGE,
+    EncodedHeaders,
+    dedup_hash,
+    encode,
+    encode_one,
+    read_identity,
+)
 from raftq.client.options import NOTHING, PLAIN, MessageExtras, SharedOptions
+from raftq.client.producing.encoding import (
+    BARE,
+    Envelope,
+    MessageColumns,
+)
 from raftq.errors import RaftqError
 from raftq.ids import ClusterId, Offset, Partition, ProducerId, QueueId
 from raftq.limits import MAX_BATCH_MESSAGES
@@ -16,7 +30,7 @@ from raftq.queue_options import FILTERS_KEY, filter_bits
 from raftq.wire.requests import Published
 
 BATCH_BYTES: Final = 256 * 1024
-"""A batch is sent when its bodies reach this size. Every batch has a fixed cost on each node, but
+"""The size that only a batch of one message exceeds. Every batch has a fixed cost on each node, but
 other publishers may have to wait behind a whole window of them.
 """
 
@@ -70,29 +84,6 @@ def full_at(config: Mapping[str, Any], partitions: int, *, may_filter: bool = Fa
     )
 
 
-class MessageColumns(NamedTuple):
-    """Messages in columns, with one item per message. An unused column is None."""
-
-    bodies: list[bytes]
-    keys: list[bytes | None] | None
-    headers: list[Headers | None] | None
-    times: list[int] | None
-    due: list[int] | None
-    expire: list[int] | None
-    priorities: list[int] | None
-    dedup: list[bytes | None] | None
-
-    def between(self, start: int, stop: int) -> "MessageColumns":
-        return self._chosen(lambda column: column[start:stop])
-
-    def at(self, positions: list[int]) -> "MessageColumns":
-        return self._chosen(lambda column: [column[position] for position in positions])
-
-    def _chosen(self, choose: Callable[[list[Any]], list[Any]]) -> "MessageColumns":
-        columns: Iterator[Any] = (column and choose(column) for column in self)
-        return MessageColumns(*columns)
-
-
 class SentBatch(NamedTuple):
     """Identifies a stored batch among all others. Receipts contain it, so pickles name this class and fields."""
 
@@ -130,10 +121,10 @@ class OutgoingBatch:
     """Messages for one partition whose `SharedOptions` differ at most in their durations."""
 
     __slots__ = (
-        "_differing", "_waiters", "bodies", "count", "data", "dedup", "due", "epoch", "error",
-        "expire", "full", "gap", "headers", "is_bounded", "is_done", "is_plain", "is_unknown",
-        "keys", "priorities", "producer", "published", "sent", "sent_us", "sequence", "shared",
-        "size", "submitted", "time", "times", "unanswered", "until",
+        "_differing", "_waiters", "_whole", "awaited", "bodies", "count", "data", "dedup", "due",
+        "epoch", "error", "expire", "full", "gap", "headers", "is_bounded", "is_done", "is_plain",
+        "is_shared", "is_unknown", "keys", "parts", "priorities", "producer", "published", "refusal",
+        "sent", "sent_us", "sequence", "shared", "size", "time", "times", "unanswered", "until",
     )  # fmt: skip
 
     def __init__(
@@ -141,8 +132,8 @@ class OutgoingBatch:
     ) -> None:
         self.full = full
         self.bodies: list[bytes] = []
-        self.keys: list[bytes | None] | None = None
-        self.headers: list[Headers | None] | None = None
+        self.keys: list[bytes] | None = None
+        self.headers: list[bytes] | None = None
         self.times: list[int] | None = None
         self.due: list[int] | None = None
         self.expire: list[int] | None = None
@@ -178,8 +169,15 @@ class OutgoingBatch:
         self.published: Published | None = None
         self.sent: SentBatch | None = None
         self.error: RaftqError | None = None
-        self.submitted = False
-        """Whether it holds messages from `submit`, so that `flush` must report its failure."""
+        self.is_shared = False
+        """Whether each message comes from a call of its own."""
+        self.awaited: list[int] = []
+        """In a shared batch, the positions of the messages whose calls wait for the result."""
+        self.refusal: RaftqError | None = None
+        """The error for which it must be split before it is sent again."""
+        self.parts: Sequence[tuple[Sequence[int], OutgoingBatch]] = ()
+        """After a split: the batches that have its messages, each with their positions in this one."""
+        self._whole: OutgoingBatch | None = None
         self._waiters: list[asyncio.Future[None]] = []
 
     @property
@@ -188,8 +186,9 @@ class OutgoingBatch:
         return self.is_unknown or bool(self.unanswered)
 
     @property
-    def is_full(self) -> bool:
-        return self.size >= self.full.size or len(self.bodies) >= self.full.messages
+    def submitted(self) -> int:
+        """The number of messages for which no call waits, so that `flush` must report their failure."""
+        return (self.count or len(self.bodies)) - len(self.awaited) if self.is_shared else 0
 
     def unsent(self) -> None:
         """Record that no attempt was applied, or ever will be."""
@@ -197,7 +196,7 @@ class OutgoingBatch:
         self.unanswered.clear()
         self.sent_us = 0
 
-    def accepts(self, other: SharedOptions) -> bool:
+    def _accepts(self, other: SharedOptions) -> bool:
         """Whether a message with options other than `shared` may join."""
         shared = self.shared
         return (
@@ -208,10 +207,6 @@ class OutgoingBatch:
             # KEEPS_AGE is a marker in place of a ttl, and works only in a batch's header.
             and KEEPS_AGE not in (other.ttl_us, shared.ttl_us)
         )
-
-    def set_next_durations(self, options: SharedOptions) -> None:
-        """Give the next message that is added the delay and time to live of `options`."""
-        self._differing[len(self.bodies)] = options
 
     def _move_durations_to_columns(self) -> None:
         """Store differing delays and ttls for each message. In the header, a ttl would cap the longer ones."""
@@ -225,28 +220,35 @@ class OutgoingBatch:
             self.shared = self.shared._replace(ttl_us=0)
         self._differing.clear()
 
-    def add(
-        self, body: bytes, key: bytes | None, headers: Headers | None, extras: MessageExtras
-    ) -> int:
-        """Add one message and return its position."""
+    def add(self, body: bytes, envelope: Envelope) -> int | None:
+        """Add one message and return its position, or None if it must begin another batch."""
         position = len(self.bodies)
+        size = self.size + len(body) + envelope.size
+        full = self.full
+        if position and (size > full.size or position >= full.messages):
+            return None
+        if envelope is not BARE or not self.is_plain:
+            if envelope.shared != self.shared:
+                if not self._accepts(envelope.shared):
+                    return None
+                self._differing[position] = envelope.shared
+            self._add_envelope(position, envelope)
         self.bodies.append(body)
-        self.size += len(body)
-        if key or headers or extras is not PLAIN:
-            self.is_plain = False
-        if key or self.keys is not None:
-            if self.keys is None:
-                self.keys = [None] * position
-            self.keys.append(key)
-            self.size += len(key or b"")
-        if headers or self.headers is not None:
-            if self.headers is None:
-                self.headers = [None] * position
-            self.headers.append(headers)
-            self.size += 32 * len(headers or ())  # A rough estimate of their size is enough.
-        if extras is not PLAIN or self.times is not None:
-            self._add_extras(position, extras)
+        self.size = size
         return position
+
+    def _add_envelope(self, position: int, envelope: Envelope) -> None:
+        self.is_plain = False
+        if envelope.key or self.keys is not None:
+            if self.keys is None:
+                self.keys = [b""] * position
+            self.keys.append(envelope.key)
+        if envelope.headers or self.headers is not None:
+            if self.headers is None:
+                self.headers = [b""] * position
+            self.headers.append(envelope.headers)
+        if envelope.extras is not PLAIN or self.times is not None:
+            self._add_extras(position, envelope.extras)
 
     def _add_extras(self, position: int, extras: MessageExtras) -> None:
         if self.times is None:
@@ -263,16 +265,40 @@ class OutgoingBatch:
         self.priorities.append(extras.priority)
         self.dedup.append(extras.dedup)
 
-    def fill(self, messages: MessageColumns) -> None:
+    def fill(self, messages: MessageColumns, size: int) -> None:
         """Fill an empty batch with these messages. No others are added later."""
         assert not self.bodies
         (
             self.bodies, self.keys, self.headers,
-            self.times, self.due, self.expire, self.priorities, self.dedup,
+            self.times, self.due, self.expire, self.priorities, self.dedup, self.shared,
         ) = messages  # fmt: skip
-        if any(column is not None for column in messages[1:]):
-            self.is_plain = False
-        self.size = sum(map(len, self.bodies))
+        self.is_plain = False
+        self.size = size
+
+    def split_off(self, positions: Sequence[int]) -> "OutgoingBatch":
+        """Move some messages of a refused batch to a new one. This one is done when all its parts are."""
+        messages = MessageColumns(
+            self.bodies, self.keys, self.headers,
+            self.times, self.due, self.expire, self.priorities, self.dedup, self.shared,
+        ).at(positions)  # fmt: skip
+        awaited = set(self.awaited)
+        part = OutgoingBatch(until=self.until)
+        part.fill(messages, sum(messages.sizes()))
+        part.time = self.time
+        part.is_shared = True
+        part.awaited = [new for new, old in enumerate(positions) if old in awaited]
+        part.is_bounded = bool(part.awaited)
+        part._whole = self
+        self.parts = [*self.parts, (positions, part)]
+        return part
+
+    def locate(self, position: int) -> tuple["OutgoingBatch", int]:
+        """Return the batch that has a message's result, and the message's position in it."""
+        for positions, part in self.parts:
+            within = bisect_left(positions, position)
+            if within < len(positions) and positions[within] == position:
+                return part.locate(within)
+        return self, position
 
     def encode(self, queue: QueueId, partition: Partition, compression: str = "none") -> bytes:
         """Encode the batch with its current sequence number, and keep the bytes in `data` for
@@ -303,7 +329,7 @@ class OutgoingBatch:
             epoch=self.epoch,
             sequence=self.sequence,
             keys=self.keys,
-            headers=self.headers,
+            headers=EncodedHeaders(self.headers) if self.headers else None,
             times=self.time if times is None else [time or self.time for time in times],
             due=self.due,
             expire=self.expire,
@@ -347,6 +373,9 @@ class OutgoingBatch:
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)
+        whole, self._whole = self._whole, None
+        if whole is not None and all(part.is_done for _, part in whole.parts):
+            whole._end()  # noqa: SLF001
 
     def wait(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
         """Return a future that completes when the batch succeeds or fails.

@@ -18,10 +18,11 @@ Rules:
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self, Unpack, cast
+from typing import Any, Final, NamedTuple, Self, Unpack
 
 from raftq.batch import Headers
 from raftq.client import tracing
@@ -30,27 +31,28 @@ from raftq.client.hybrid_clock import HybridClock
 from raftq.client.open_objects import OpenObjects
 from raftq.client.options import (
     NOTHING,
-    PLAIN,
-    ManyExtras,
     ManyOptions,
     MessageOptions,
     SharedOptions,
-    each,
-    each_key,
-    read_many_options,
-    read_options,
     text_bytes,
 )
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.direct import DirectProducer
+from raftq.client.producing.encoding import (
+    BARE,
+    Envelope,
+    MessageColumns,
+    as_bytes,
+    encode_many,
+    envelope_of,
+)
 from raftq.client.producing.failures import SubmitFailures
 from raftq.client.producing.identity import ProducerIdentity, take_name
-from raftq.client.producing.lifetimes import warn_if_any_never_due, warn_if_never_due
-from raftq.client.producing.many import PartitionChoice, as_bytes, check_extras, collect, divide
+from raftq.client.producing.lifetimes import warn_if_any_never_due, warn_if_one_never_due
+from raftq.client.producing.many import PartitionChoice, Results, collect, divide, results_of
 from raftq.client.producing.outgoing import (
     DEFAULT_LIMITS,
     BatchLimits,
-    MessageColumns,
     OutgoingBatch,
     full_at,
 )
@@ -87,8 +89,16 @@ REFRESH_US: Final = 2 * SECOND_US
 """How often a sending producer refreshes the open partitions: any queue may start to autoscale."""
 
 
-Results = list[tuple[Sequence[int], Receipts | RaftqError]]
-"""For each batch, the positions of its messages and their receipts or error."""
+BatchPosition = tuple[OutgoingBatch, int]
+
+
+class _WaitingMessage(NamedTuple):
+    """A message that waits for space in the buffer."""
+
+    body: bytes
+    envelope: Envelope
+    is_awaited: bool
+    added: asyncio.Future[BatchPosition]
 
 
 def check_batching(linger: Duration | None, window: int) -> float | None:
@@ -150,7 +160,7 @@ class Producer:
         self._stale_until = 0
         """Until then `_info` may be much older than `REFRESH_US`, while a refresh is under way."""
         self._buffered = 0
-        self._space: list[asyncio.Future[None]] = []
+        self._waiting: deque[_WaitingMessage] = deque()
         self._failures = SubmitFailures(queue)
         self._has_unknown = False
         self._is_closed = True
@@ -200,7 +210,6 @@ class Producer:
         self._seal_body = self._router.keyring.sealer(self.queue, is_encrypted=info.is_encrypted)
         self.open_producers.add(self)
         self.queue_id = info.id
-        self._max_message_bytes = info.max_message_bytes
         self._sticky = self._router.outside.entropy.below(len(info.groups))
         self._info, self._dead = info, None
         self._refresh_at = self._clock.monotonic() + REFRESH_US
@@ -235,14 +244,13 @@ class Producer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._is_closed = True  # A message that came during the flush would not be waited for.
         try:
             if kind is None:
                 await self.flush()
             else:
                 self._seal_all()
         finally:
-            self._is_left = True
+            self._is_closed = self._is_left = True
             self._unregister_if_done()
 
     def _unregister_if_done(self) -> None:
@@ -326,11 +334,14 @@ class Producer:
         if tracing.is_enabled and tracing.is_outermost():
             work = partial(self.send, body, key=key, **options)
             return await tracing.SendSpan(self.queue, self._router.server, headers).send(work)
-        if self._buffered >= BUFFER_BYTES:
-            await self._wait_for_space()
-        batch, position = self._add(body, key, headers, options)
-        batch.is_bounded = True  # Progress does not postpone its deadline.
+        return await self.send_encoded(body, envelope_of(key, headers, options, self._clock))
+
+    async def send_encoded(self, body: bytes, envelope: Envelope) -> Receipt:
+        """Internal: `send`, for arguments that are encoded."""
+        added = self._offer(body, envelope, is_awaited=True)
+        batch, position = added if isinstance(added, tuple) else await added
         await batch.wait(self._loop)
+        batch, position = batch.locate(position)
         return receipt_of(batch.result(), position, batch.sent)
 
     async def submit(
@@ -361,14 +372,11 @@ class Producer:
             pending = await span.begin(partial(self.submit, body, key=key, **options))
             pending.when_done(partial(span.end_with, pending.result))
             return pending
-        if self._buffered >= BUFFER_BYTES:
-            await self._wait_for_space()
-        batch, position = self._add(body, key, headers, options)
-        if batch.error is not None:
-            self._failures.add(
-                batch.error, 1
-            )  # This message filled the batch, which failed at once.
-        batch.submitted += 1
+        envelope = (
+            envelope_of(key, headers, options, self._clock) if key or headers or options else BARE
+        )
+        added = self._offer(body, envelope, is_awaited=False)
+        batch, position = added if isinstance(added, tuple) else await added
         return PendingReceipt(batch, position)
 
     async def send_many(
@@ -389,30 +397,33 @@ class Producer:
 
         Raises:
             RaftqError: The first error of any batch, as for `send`. Its `failed` lists the
-                positions of all unacknowledged messages.
+                positions of all unacknowledged messages. Its `outcome` is unknown if that of any of them is.
         """
         if tracing.is_enabled and tracing.is_outermost():
             work = partial(self.send_many, bodies, keys=keys, **options)
             return await tracing.batch_span(self.queue, self._router.server, headers, bodies).send(
                 work
             )
-        return await collect(*self._submit_many(bodies, keys, headers, options))
+        return await self.send_columns(encode_many(bodies, keys, headers, options, self._clock))
 
-    def try_send_many(
-        self,
-        bodies: Sequence[bytes],
-        keys: Sequence[bytes | None] | bytes | None,
-        headers: Sequence[Headers | None] | Headers | None,
-        *,
-        is_bounded: bool = True,
-        **options: Unpack[ManyOptions],
+    async def send_columns(self, messages: MessageColumns) -> Receipts:
+        """Internal: `send_many`, for arguments that are encoded."""
+        try:
+            batches, positions = self._put_all(messages)
+        except MessageTooLarge:
+            await self._confirm_limit()
+            batches, positions = self._put_all(messages)
+        return await collect(batches, positions)
+
+    def try_send_columns(
+        self, messages: MessageColumns, *, is_bounded: bool
     ) -> Callable[[], Awaitable[Results]]:
-        """Internal: start `send_many`, and return a function that waits for the results.
+        """Internal: start `send_columns`, and return a function that waits for the results.
 
         The function may be called again if its caller was cancelled. Unless it `is_bounded`, the
         timeout is that of `submit`.
         """
-        batches, positions = self._submit_many(bodies, keys, headers, options)
+        batches, positions = self._put_all(messages)
         for batch in batches:
             batch.is_bounded = is_bounded
         return partial(self._results, batches, positions)
@@ -422,39 +433,9 @@ class Producer:
     ) -> Results:
         for send_queue in self._send_queues:
             send_queue.resume()
-        results: Results = []
-        start = 0
-        for number, batch in enumerate(batches):
+        for batch in batches:
             await batch.wait(self._loop)
-            some = positions[number] if positions else range(start, start + batch.count)
-            results.append((some, batch.error or Receipts.of_batch(batch)))
-            start += batch.count
-        return results
-
-    def _submit_many(
-        self,
-        bodies: Sequence[bytes],
-        keys: Sequence[bytes | None] | bytes | None,
-        headers: Sequence[Headers | None] | Headers | None,
-        options: ManyOptions,
-    ) -> tuple[list[OutgoingBatch], list[list[int]] | None]:
-        self._check_open()
-        if self._seal_body is not None:
-            bodies = [self._seal_body(as_bytes(body)) for body in bodies]
-        bodies = self._checked(bodies)
-        count = len(bodies)
-        if not count:
-            return [], None
-        own_keys = each_key(keys, count)
-        each_header = each(headers, count, "headers")
-        if each_header is None and headers is not None:
-            each_header = [cast("Headers", headers)] * count
-        now = self._clock.wall()
-        extras = read_many_options(options, count, now)
-        warn_if_any_never_due(self._info, extras, now)
-        check_extras(own_keys, each_header)
-        messages = MessageColumns(list(bodies), own_keys, each_header, *extras[:5])
-        return self._put_all(messages, extras)
+        return results_of(batches, positions)
 
     async def flush(self) -> None:
         """Send all buffered messages and wait for their results.
@@ -477,79 +458,103 @@ class Producer:
 
     # --- Batching ----------------------------------------------------------------------------
 
-    def _add(
-        self,
-        body: bytes,
-        key: bytes | None,
-        headers: Headers | None,
-        options: MessageOptions,
-    ) -> tuple[OutgoingBatch, int]:
-        """Add a message to its partition's open batch. Returns the batch and the position in it."""
+    def _offer(
+        self, body: bytes, envelope: Envelope, is_awaited: bool
+    ) -> BatchPosition | Awaitable[BatchPosition]:
+        """Add a message now if possible, and otherwise return what does so later."""
         if self._is_closed or thread_id() != self._thread:
             self._check_open()
         if self._seal_body is not None:
             body = self._seal_body(as_bytes(body))
         elif type(body) is not bytes:
             body = as_bytes(body)
-        size = len(body)
-        if size > self._max_message_bytes:
-            self._check_size(size)
-        extras, shared = PLAIN, NOTHING  # The message's and the batch's options: none.
-        partition = self._keyless[self._sticky % len(self._keyless)]
-        is_plain = not (key or headers or options)
-        if not is_plain:
-            if key or headers:
-                check_extras([key], [headers])
-            if options:
-                now = self._clock.wall()
-                extras, shared = read_options(options, now)
-                if (due := extras.due or shared.delay_us) or shared.ttl_us:
-                    warn_if_never_due(self._info, due=due, ttl_us=shared.ttl_us, now=now)
-            if route := key or extras.dedup:  # Duplicates must reach the same partition.
-                self._follow_metadata()
-                partition = partition_for(route, len(self._send_queues))
-        send_queue = self._send_queues[partition]
-        batch = send_queue.open
-        if batch is not None and batch.shared != shared:
-            if batch.accepts(shared):
-                batch.set_next_durations(shared)
+        if len(body) > self._max_message_bytes or self._buffered >= BUFFER_BYTES:
+            return self._add_later(body, envelope, is_awaited)
+        return self._add(body, envelope, is_awaited)
+
+    async def _add_later(self, body: bytes, envelope: Envelope, is_awaited: bool) -> BatchPosition:
+        if len(body) > self._max_message_bytes:
+            await self._confirm_limit()
+            self._check_size(len(body))
+        if not self._waiting and self._buffered >= BUFFER_BYTES:
+            self._seal_all()
+        message = _WaitingMessage(body, envelope, is_awaited, self._loop.create_future())
+        self._waiting.append(message)
+        self._add_waiting()
+        return await message.added
+
+    def _add_waiting(self) -> None:
+        """Add the waiting messages for which there is space, in order. Only their callers wake up."""
+        while self._waiting and self._buffered < BUFFER_BYTES:
+            message = self._waiting.popleft()
+            if message.added.cancelled():
+                continue
+            try:
+                self._check_open()
+            except RaftqError as error:
+                message.added.set_exception(error)
             else:
-                self._seal(send_queue)
-                batch = None
-        if batch is None:
-            batch = send_queue.open = self._batch(shared, self._limits(has_headers=bool(headers)))
-            self._schedule(send_queue)
-        if is_plain and batch.is_plain:
-            # Fast path: one more body in a batch that holds only bodies.
-            position = len(batch.bodies)
-            batch.bodies.append(body)
-            batch.size += size
-            self._buffered += size
-        else:
-            before = batch.size
-            position = batch.add(body, key, headers, extras)
-            self._buffered += batch.size - before
-        full_size, full_messages = batch.full
-        if batch.size >= full_size or position + 1 >= full_messages:
+                message.added.set_result(
+                    self._add(message.body, message.envelope, message.is_awaited)
+                )
+
+    def _add(self, body: bytes, envelope: Envelope, is_awaited: bool) -> BatchPosition:
+        """Add a message to its partition's open batch."""
+        route = None
+        if envelope is not BARE:
+            if envelope.shared is not NOTHING:
+                warn_if_one_never_due(self._info, envelope, self._clock)
+            route = envelope.key or envelope.extras.dedup  # Duplicates must reach one partition.
+        while True:
+            if route:
+                self._follow_metadata()
+                send_queue = self._send_queues[partition_for(route, len(self._send_queues))]
+            else:
+                send_queue = self._send_queues[self._keyless[self._sticky % len(self._keyless)]]
+            batch = send_queue.open or self._open_batch(send_queue, envelope)
+            position = batch.add(body, envelope)
+            if position is not None:
+                break
+            self._seal(send_queue)
+        self._buffered += len(body) + envelope.size
+        if is_awaited:
+            batch.awaited.append(position)
+            batch.is_bounded = True  # Progress does not postpone its deadline.
+        full = batch.full
+        if batch.size >= full.size or position + 1 >= full.messages:
             self._seal(send_queue)
         return batch, position
 
+    def _open_batch(self, send_queue: SendQueue, first: Envelope) -> OutgoingBatch:
+        batch = self._batch(first.shared, self._limits(has_headers=bool(first.headers)))
+        batch.is_shared = True
+        send_queue.open = batch
+        self._schedule(send_queue)
+        return batch
+
     def _put_all(
-        self, messages: MessageColumns, extras: ManyExtras
+        self, messages: MessageColumns
     ) -> tuple[list[OutgoingBatch], list[list[int]] | None]:
         """Send messages as whole batches, with no per-message work unless they have keys or extras."""
+        self._check_open()
+        if not messages.bodies:
+            return [], None
+        if self._seal_body is not None:
+            messages = messages._replace(bodies=list(map(self._seal_body, messages.bodies)))
+        full = self._limits(has_headers=messages.headers is not None)
+        self._check_size(max(map(len, messages.bodies)))
+        warn_if_any_never_due(self._info, messages, self._clock.wall())
         batches: list[OutgoingBatch] = []
         positions: list[list[int]] = []
-        full = self._limits(has_headers=messages.headers is not None)
         partitions = PartitionChoice(len(self._send_queues), self._keyless, self._sticky)
-        for plan in divide(messages, extras, partitions, full):
+        for plan in divide(messages, partitions, full):
             if plan.positions is not None:
                 positions.append(plan.positions)
             else:
                 self._sticky += 1
-            batch = self._batch(plan.shared, full)
+            batch = self._batch(messages.shared, full)
             batch.is_bounded = True
-            batch.fill(plan.messages)
+            batch.fill(plan.messages, plan.size)
             batch.time = self._times.now()
             self._buffered += batch.size
             send_queue = self._send_queues[plan.partition]
@@ -575,7 +580,7 @@ class Producer:
         return self._full
 
     def _follow_metadata(self) -> None:
-        """Use partitions that were added or opened, and skip those of dead groups.
+        """Apply changed options, use partitions that were added or opened, and skip those of dead groups.
 
         A named producer keeps its partitions: by opening another, it could fence its own successor.
         """
@@ -589,6 +594,9 @@ class Producer:
             partition = Partition(len(self._send_queues))
             identity = ProducerIdentity(self._router, known, partition, None)
             self._send_queues.append(self._send_queue(known, partition, identity))
+        for send_queue in self._send_queues:
+            send_queue.compression = known.compression
+        self._max_message_bytes = known.max_message_bytes
         self._full = full_at(known.config, len(known.groups))
         self._keyless = known.keyless_partitions(dead, len(self._send_queues))
 
@@ -659,22 +667,12 @@ class Producer:
         elif isinstance(batch.error, MessageTooLarge):  # It may have gained a filter.
             self._refresh_at = self._clock.monotonic()
             self._stale_until = self._refresh_at + REFRESH_US
-        if self._space and self._buffered < BUFFER_BYTES:
-            waiting, self._space = self._space, []
-            for future in waiting:
-                if not future.done():
-                    future.set_result(None)
+        if self._waiting:
+            self._add_waiting()
         if send_queue.open is not None and self._linger is None and not send_queue.is_backlogged:
             self._seal(send_queue)
         if self._is_closed:
             self._unregister_if_done()
-
-    async def _wait_for_space(self) -> None:
-        while self._buffered >= BUFFER_BYTES:
-            self._seal_all()
-            future: asyncio.Future[None] = self._loop.create_future()
-            self._space.append(future)
-            await future
 
     # --- Checks ------------------------------------------------------------------------------
 
@@ -687,25 +685,16 @@ class Producer:
         if self._is_closed:
             raise InvalidArgument(f"the producer for {self.queue!r} is closed; open another one")
 
-    def _checked(self, bodies: Sequence[bytes]) -> Sequence[bytes]:
-        if not isinstance(bodies, Sequence) or isinstance(
-            bodies, str | bytes | bytearray | memoryview
-        ):
-            raise InvalidArgument(f"bodies must be a list of bytes, not {bodies!r:.100}")
-        if set(map(type, bodies)) - {bytes}:
-            bodies = list(map(as_bytes, bodies))
-        largest = max(map(len, bodies), default=0)
-        if largest > self._max_message_bytes:
-            self._check_size(largest)
-        return bodies
+    async def _confirm_limit(self) -> None:
+        """Look `max_message_bytes` up. A refusal here reaches no node, so nothing else would reveal a higher one."""
+        recent = await self._router.recent_queue(self.queue, self._seconds)
+        self._check_open()
+        self._follow_metadata()
+        # If the queue was created again, the node's refusal must tell the caller so.
+        self._max_message_bytes = recent.max_message_bytes
 
     def _check_size(self, length: int) -> None:
-        """Refuse a body over the known limit, unless the cached metadata shows that the limit was raised."""
-        if (known := self._router.known(self.queue)) is not None:
-            self._max_message_bytes = known.max_message_bytes
         if length > self._max_message_bytes:
-            # This refusal reaches no node, so nothing else would reveal a new limit or a new queue.
-            self._router.refresh_soon(self.queue)
             raise too_large_error(self.queue, length, self._max_message_bytes)
 
 

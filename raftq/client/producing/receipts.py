@@ -103,7 +103,8 @@ class PendingReceipt:
         Raises:
             RaftqError: The send failed.
         """
-        return receipt_of(self._batch.result(), self._position, self._batch.sent)
+        batch, position = self._batch.locate(self._position)
+        return receipt_of(batch.result(), position, batch.sent)
 
     def when_done(self, callback: Callable[[], None]) -> None:
         """Internal: call `callback` on the loop once `done` is true."""

@@ -27,6 +27,9 @@ producer starts a new epoch (`ProducerIdentity.renew`) and learns the last seque
 to it are resent unchanged, to get their offsets, and the rest are renumbered. A gap thus costs a
 delay and no error, unless the server has evicted the idle producer: then the outcome is unknown.
 
+A batch that several calls share is split if it is refused for its contents (`refusals.py`). A new epoch first
+proves that it is not in the log, and that no later batch has overtaken it.
+
 A send queue that is refused backs off (`transport/send_backoff.py`), so that its bodies do not cross the
 network again and again, and their outcomes are known:
 
@@ -58,6 +61,7 @@ from raftq.batch import read_header
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.identity import ProducerIdentity
 from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.producing.refusals import divide_refused, is_refused_for_contents
 from raftq.client.producing.response_time import ResponseTime
 from raftq.client.transport.admission import PendingWrite, is_over_limit, leader_timeout_us
 from raftq.client.transport.borrowed_connection import BorrowedConnection, ReturnedConnection
@@ -156,7 +160,7 @@ class SendQueue:
         self._acknowledged = identity.next_sequence - 1
         """The last sequence number known to be committed."""
         self._queue = queue
-        self._compression = compression
+        self.compression = compression
         self._window_max = self._window = window
         """The most batches in flight. An overload or a limit sets it to 0, which sends one; each success adds 1."""
         self._to_resend: deque[OutgoingBatch] = deque()
@@ -295,7 +299,7 @@ class SendQueue:
         batch.producer, batch.epoch = identity.producer, identity.epoch
         batch.sequence = identity.next_sequence + batch.gap  # A writer may skip numbers on purpose.
         try:
-            batch.encode(self._queue, self.partition, self._compression)
+            batch.encode(self._queue, self.partition, self.compression)
         except RaftqError as error:
             # No number was used: the next batch gets this one.
             self._fail(batch, error)
@@ -559,6 +563,14 @@ class SendQueue:
             # did not arrive.
             self._renew = self._renew or batch is self._outstanding[0]
             self._recover(error)
+        elif isinstance(error, RaftqError) and self._may_be_one_calls_fault(batch, error):
+            self._router.suspect_move(self._identity.queue.name)  # Its options may have changed.
+            if len(batch.bodies) == 1 or batch.refusal is not None:
+                self._give_up(batch, error)
+                return
+            batch.refusal = error
+            self._renew = True
+            self._recover(None)
         elif isinstance(error, NotLeader | Moved) or error.retriable:
             self._backoff.body_refused(error, size=len(batch.data), sent_at=batch.sent_us)
             if lacks_capacity(error):
@@ -567,6 +579,25 @@ class SendQueue:
             self._recover(error)
         else:
             self._give_up(batch, error)
+
+    def _may_be_one_calls_fault(self, batch: OutgoingBatch, error: RaftqError) -> bool:
+        return batch.is_shared and is_refused_for_contents(
+            batch, error, self._identity.known_queue()
+        )
+
+    def _queue_again(self, batch: OutgoingBatch) -> None:
+        """Put a batch that is not in the log at the front, without the messages for which it was refused."""
+        batch.unsent()
+        refusal = batch.refusal
+        if refusal is None:
+            self._queued.appendleft(batch)
+            return
+        parts = divide_refused(batch, refusal, self._identity.known_queue())
+        split = [(batch.split_off(part.positions), part.is_at_fault) for part in parts]
+        self._queued.extendleft(part for part, is_at_fault in reversed(split) if not is_at_fault)
+        for part, is_at_fault in split:
+            if is_at_fault:
+                self._fail(part, refusal)
 
     def _end(self, error: RaftqError) -> None:
         self._owner.ended(error)
@@ -718,8 +749,7 @@ class SendQueue:
             elif not is_forgotten and batch.sequence <= published:
                 in_log.appendleft(batch)
             else:
-                batch.unsent()
-                self._queued.appendleft(batch)
+                self._queue_again(batch)
         self._outstanding = in_log
 
     def _resend(self) -> None:

@@ -4,12 +4,14 @@ An append stores messages in one partition atomically, optionally only at an exp
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 
-from raftq.batch import Headers, key_hash
+from raftq.batch import key_hash
 from raftq.batch.conditions import NONE, AppendCondition
-from raftq.client.options import check_number, each, each_key
-from raftq.client.producing.many import as_bytes, check_extras
+from raftq.client.options import check_number
+from raftq.client.producing.encoding import (
+    MessageColumns,
+)
 from raftq.client.producing.producer import too_large_error
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
@@ -29,10 +31,13 @@ class PreparedAppend(NamedTuple):
     queue: QueueInfo
     partition: Partition
     bodies: list[bytes]
-    keys: list[bytes | None]
-    headers: list[Headers | None]
+    keys: list[bytes]
+    headers: list[bytes]
     expected_offset: int | None
     expected_versions: Versions
+
+    def size(self) -> int:
+        return sum(map(len, [*self.bodies, *self.keys, *self.headers]))
 
     def condition(self) -> AppendCondition:
         versions = [
@@ -60,62 +65,66 @@ class PreparedAppend(NamedTuple):
         return error
 
 
-async def prepare_append(
-    router: Router,
-    seconds: float,
-    log: str,
-    bodies: Sequence[bytes],
-    keys: Sequence[bytes | None] | bytes | None,
-    headers: Sequence[Headers | None] | Headers | None,
-    partition: int | None,
-    expected_offset: int | None,
-    expected_versions: Versions | None,
-    expected_queue_id: int | None,
-) -> PreparedAppend:
-    """Validate an append's arguments, choose its partition and encrypt its bodies.
+class AppendArguments:
+    """What the caller has given, validated and copied. Raises: InvalidArgument."""
 
-    Raises: InvalidArgument, MessageTooLarge, QueueNotFound, AccessDenied.
-    """
-    if type(bodies) is not list and (
-        type(bodies) in {bytes, str} or not issubclass(type(bodies), Sequence)
-    ):
-        raise InvalidArgument(f"bodies must be a list of bytes, not {type(bodies).__name__}")
-    own = list(map(as_bytes, bodies))
-    own_keys = [cast("bytes | None", keys)] * len(own)
-    own_headers = [cast("Headers | None", headers)] * len(own)
-    if headers is not None or type(keys) is not bytes or len(keys) > MAX_KEY_BYTES:
-        own_keys = each_key(keys, len(own)) or own_keys
-        own_headers = each(headers, len(own), "headers") or own_headers
-        check_extras(own_keys, own_headers)
-    if partition is not None:
-        check_number(partition, "partition")
-    if expected_offset is not None:
-        check_number(expected_offset, "expected_offset")
-    if expected_queue_id is not None:
-        check_number(expected_queue_id, "expected_queue_id")
-    versions = {} if expected_versions is None else _checked_versions(expected_versions)
+    def __init__(
+        self,
+        log: str,
+        messages: MessageColumns,
+        partition: int | None,
+        expected_offset: int | None,
+        expected_versions: Versions | None,
+        expected_queue_id: int | None,
+    ) -> None:
+        if partition is not None:
+            check_number(partition, "partition")
+        if expected_offset is not None:
+            check_number(expected_offset, "expected_offset")
+        if expected_queue_id is not None:
+            check_number(expected_queue_id, "expected_queue_id")
+        self._log = log
+        self._messages = messages
+        self._partition = partition
+        self._offset = expected_offset
+        self._versions = {} if expected_versions is None else _checked_versions(expected_versions)
+        self._queue_id = expected_queue_id
 
-    def to(queue: QueueInfo) -> PreparedAppend:
-        if expected_queue_id not in {None, queue.id}:
+    async def prepare(self, router: Router, seconds: float) -> PreparedAppend:
+        """Choose the partition and encrypt the bodies.
+
+        Raises: InvalidArgument, MessageTooLarge, QueueNotFound, AccessDenied.
+        """
+        queue = await router.queue(self._log, seconds)
+        try:
+            return self._prepared(router, queue)
+        except QueueNotFound:
+            queue = await router.current_queue(self._log, seconds)
+        except (AccessDenied, InvalidArgument, MessageTooLarge):
+            queue = await router.recent_queue(self._log, seconds)  # Its options may have changed.
+        return self._prepared(router, queue)
+
+    def _prepared(self, router: Router, queue: QueueInfo) -> PreparedAppend:
+        if self._queue_id not in {None, queue.id}:
             raise QueueNotFound(
-                f"queue {log!r} has the id {queue.id}, not {expected_queue_id}, so it was deleted and "
-                "created again. Nothing was stored; read again and retry"
+                f"queue {queue.name!r} has the id {queue.id}, not {self._queue_id}, so it was deleted "
+                "and created again. Nothing was stored; read again and retry"
             )
-        number = _partition(queue, partition, own_keys, versions)
-        seal = router.keyring.sealer(log, is_encrypted=queue.is_encrypted)
-        sealed = own if seal is None else list(map(seal, own))
-        if sealed and (longest := max(map(len, sealed))) > queue.max_message_bytes:
-            raise too_large_error(log, longest, queue.max_message_bytes)
-        return PreparedAppend(
-            queue, number, sealed, own_keys, own_headers, expected_offset, versions
-        )
+        bodies = self._messages.bodies
+        keys = self._messages.keys or [b""] * len(bodies)
+        headers = self._messages.headers or [b""] * len(bodies)
+        partition = _partition(queue, self._partition, keys, self._versions)
+        bodies = stored_bodies(router, queue, bodies)
+        return PreparedAppend(queue, partition, bodies, keys, headers, self._offset, self._versions)
 
-    cached = await router.queue(log, seconds)
-    try:
-        return to(cached)
-    except (AccessDenied, InvalidArgument, MessageTooLarge, QueueNotFound):
-        pass  # The queue may have been updated, or created again.
-    return to(await router.recent_queue(log, seconds))
+
+def stored_bodies(router: Router, queue: QueueInfo, bodies: list[bytes]) -> list[bytes]:
+    """Encrypt bodies if their queue is encrypted. Raises: AccessDenied, MessageTooLarge."""
+    seal = router.keyring.sealer(queue.name, is_encrypted=queue.is_encrypted)
+    sealed = bodies if seal is None else list(map(seal, bodies))
+    if sealed and (longest := max(map(len, sealed))) > queue.max_message_bytes:
+        raise too_large_error(queue.name, longest, queue.max_message_bytes)
+    return sealed
 
 
 def _checked_versions(versions: Versions) -> Versions:

@@ -22,7 +22,6 @@ from raftq.client.transactions.commit import (
     may_be_one_members_fault,
 )
 from raftq.client.transactions.stored import CommitResult
-from raftq.client.transactions.transaction_buffer import message_size
 from raftq.errors import Conflict, InvalidArgument, RaftqError
 
 
@@ -43,7 +42,7 @@ class _AppendCapacity:
 
     def take(self, call: _AppendCall) -> bool:
         append = call.append
-        size = self.size + sum(map(message_size, append.bodies, append.keys, append.headers))
+        size = self.size + append.size()
         if size > BATCH_BYTES or append.expected_offset is not None:
             return False
         if not self.keys.isdisjoint(append.expected_versions):

@@ -13,6 +13,7 @@ Rules:
 3. If the commit's outcome is unknown, messages return only through their visibility timeout.
 4. A cancelled transaction requeues the messages that it received. If its commit is under way, either that
    comes first and the requeue does nothing, or the requeue comes first and aborts the commit.
+5. A call that is still suspended when the block ends raises. It would otherwise succeed without being committed.
 """
 
 import asyncio
@@ -29,14 +30,19 @@ from raftq.client.consuming.settle import DirectSettler, notify_settled, ranges_
 from raftq.client.message import AnyMessage, BaseMessage
 from raftq.client.options import MessageOptions, visibility_us
 from raftq.client.ports import SECOND_US
-from raftq.client.producing.many import as_bytes
+from raftq.client.producing.encoding import (
+    as_bytes,
+    checked_key,
+    encode_many,
+    envelope_of,
+)
 from raftq.client.producing.receipts import Receipts
 from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.client.transactions.append import prepare_append
+from raftq.client.transactions.append import AppendArguments, stored_bodies
 from raftq.client.transactions.commit import ClientParts, TransactionCommit
 from raftq.client.transactions.committer import Committer
 from raftq.client.transactions.transaction_buffer import cross_group_error
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.text.parsing import Duration
 
 _REQUEUE_SECONDS_MIN = 0.5
@@ -167,6 +173,9 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             visibility_us=timeout_us,
             one_group=True,
         )
+        if not self._is_open:
+            requeue(self._sessions, runs_of(found))
+            self._check_open()
         if (first := self._commit.first) is not None:
             # A group that relays also delivers from the partitions that did not move with the first.
             group_of = self._commit.locations.group_of  # Where a message's partition is now.
@@ -206,10 +215,16 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             self._spans[len(self._commit.buffer) - 1] = span
             return
         self._check_open()
+        body = as_bytes(body)
+        envelope = envelope_of(checked_key(key), headers, options, self._router.outside.clock)
         info = await self._router.queue(queue, self._seconds)
-        seal = self._router.keyring.sealer(queue, is_encrypted=info.is_encrypted)
-        body = body if seal is None else seal(as_bytes(body))
-        self._commit.buffer.add(info, body, key, headers, options)
+        try:
+            [stored] = stored_bodies(self._router, info, [body])
+        except MessageTooLarge:
+            info = await self._router.recent_queue(queue, self._seconds)  # It may allow more now.
+            [stored] = stored_bodies(self._router, info, [body])
+        self._check_open()
+        self._commit.buffer.add(info, stored, envelope)
         self._commit.locations.add(info.name, info.id)
 
     async def append(
@@ -255,10 +270,13 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             self._spans[len(self._commit.buffer) - 1] = span
             return
         self._check_open()
-        given = (log, bodies, keys, headers, partition, expected_offset, expected_versions)
-        self._commit.append(
-            await prepare_append(self._router, self._seconds, *given, expected_queue_id)
+        messages = encode_many(bodies, keys, headers, {}, self._router.outside.clock)
+        arguments = AppendArguments(
+            log, messages, partition, expected_offset, expected_versions, expected_queue_id
         )
+        append = await arguments.prepare(self._router, self._seconds)
+        self._check_open()
+        self._commit.append(append)
 
     async def ack(self, messages: Iterable[BaseMessage] | BaseMessage) -> None:
         """Acknowledge messages when the transaction commits, even if received outside it.
@@ -273,6 +291,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         found = [messages] if isinstance(messages, BaseMessage) else list(messages)
         runs_of(found)  # Validate now rather than at the commit.
         await self._enter(found)
+        self._check_open()
         self._commit.acked |= dict.fromkeys(found)
 
     async def settle_ack(self, messages: Sequence[BaseMessage]) -> None:

@@ -8,17 +8,15 @@ Rules:
 3. The session makes the commit safe to retry, so its batches have no producer id.
 """
 
-from collections.abc import Callable, Container, Hashable, Mapping
+from collections.abc import Callable, Container, Hashable
 from contextlib import suppress
-from typing import Any, NamedTuple, Self
+from typing import NamedTuple, Self
 
-from raftq.batch import Headers
 from raftq.batch.conditions import NONE, AppendCondition
 from raftq.client.hybrid_clock import HybridClock
-from raftq.client.options import NOTHING, PLAIN, MessageExtras, SharedOptions, read_options
 from raftq.client.ports import Outside
-from raftq.client.producing.lifetimes import warn_if_never_due
-from raftq.client.producing.many import as_bytes, check_extras
+from raftq.client.producing.encoding import Envelope
+from raftq.client.producing.lifetimes import warn_if_one_never_due
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.producing.receipts import Receipts
 from raftq.client.transactions.append import PreparedAppend
@@ -27,7 +25,6 @@ from raftq.errors import (
     Conflict,
     CrossGroupTransaction,
     InvalidArgument,
-    MessageTooLarge,
     ProtocolError,
 )
 from raftq.ids import GroupId, Partition
@@ -44,26 +41,12 @@ def cross_group_error(queue: str, group: GroupId) -> CrossGroupTransaction:
     )
 
 
-def message_size(body: bytes, key: bytes | None, headers: Headers | None) -> int:
-    """Return about how many bytes a message adds to a commit."""
-    size = len(body) + len(key or b"")
-    if headers:
-        for name, value in headers.items():
-            size += len(name)
-            if isinstance(value, str | bytes):
-                size += len(value)
-    return size
-
-
 class _BufferedSend(NamedTuple):
     queue: QueueInfo
     partition: Partition | None
     """The partition of its key or its append, if any."""
     body: bytes
-    key: bytes | None
-    headers: Headers | None
-    extras: MessageExtras  # Its own options.
-    shared: SharedOptions  # The options that a batch's messages have in common.
+    envelope: Envelope
     compression: str = "none"
 
 
@@ -80,37 +63,20 @@ class TransactionBuffer:
     def __len__(self) -> int:
         return len(self._sends)
 
-    def add(
-        self,
-        queue: QueueInfo,
-        body: object,
-        key: bytes | None,
-        headers: Headers | None,
-        options: Mapping[str, Any],
-    ) -> None:
-        """Validate and buffer one message. Raises: InvalidArgument, MessageTooLarge."""
-        body = as_bytes(body)
-        if len(body) > queue.max_message_bytes:
-            raise MessageTooLarge(
-                f"a message of {len(body)} bytes is too large: {queue.name!r} allows "
-                f"{queue.max_message_bytes} (max_message_bytes); store it elsewhere and send "
-                "a reference"
-            )
-        check_extras([key], [headers])
-        now = self._outside.clock.wall()
-        extras, shared = read_options(options, now)
-        warn_if_never_due(queue, due=extras.due or shared.delay_us, ttl_us=shared.ttl_us, now=now)
-        if shared.acks not in {ACKS_QUORUM, ACKS_QUEUE}:
+    def add(self, queue: QueueInfo, body: bytes, envelope: Envelope) -> None:
+        """Buffer one message. Raises: InvalidArgument."""
+        warn_if_one_never_due(queue, envelope, self._outside.clock)
+        if envelope.shared.acks not in {ACKS_QUORUM, ACKS_QUEUE}:
             raise InvalidArgument(
                 "acks cannot be set in a transaction, which always waits for a quorum"
             )
-        partition = partition_for(key, len(queue.groups)) if key else None
-        self._sends.append(_BufferedSend(queue, partition, body, key, headers, extras, shared))
+        partition = partition_for(envelope.key, len(queue.groups)) if envelope.key else None
+        self._sends.append(_BufferedSend(queue, partition, body, envelope))
 
     def append(self, append: PreparedAppend) -> None:
         queue, partition, compression = append.queue, append.partition, append.queue.compression
         self._sends += [
-            _BufferedSend(queue, partition, body, key, headers, PLAIN, NOTHING, compression)
+            _BufferedSend(queue, partition, body, Envelope(key, headers), compression)
             for body, key, headers in zip(append.bodies, append.keys, append.headers, strict=True)
         ]
         if append.expected_offset is not None or append.expected_versions:
@@ -118,7 +84,7 @@ class TransactionBuffer:
 
     def set_versions(self, receipts: Receipts) -> None:
         """Give the receipts of these messages their versions."""
-        keys = [send.key if send.queue.indexes_keys else None for send in self._sends]
+        keys = [send.envelope.key if send.queue.indexes_keys else None for send in self._sends]
         if any(keys):
             receipts.set_versions(keys)
 
@@ -127,10 +93,10 @@ class TransactionBuffer:
         self.conditional += other.conditional
 
     def size(self) -> int:
-        return sum([message_size(send.body, send.key, send.headers) for send in self._sends])
+        return sum([len(send.body) + send.envelope.size for send in self._sends])
 
     def keys(self) -> list[bytes | None]:
-        return [send.key for send in self._sends]
+        return [send.envelope.key for send in self._sends]
 
     def destinations(self) -> Hashable:
         """Return a key that is equal for buffers that use the same partitions in the same ways.
@@ -139,7 +105,7 @@ class TransactionBuffer:
         compression.
         """
         sends = [
-            (send.queue.id, send.partition, bool(send.key), send.compression)
+            (send.queue.id, send.partition, bool(send.envelope.key), send.compression)
             for send in self._sends
         ]
         conditions = [(append.queue.id, append.partition) for append in self.conditional]
@@ -222,15 +188,15 @@ class TransactionBuffer:
                 raise cross_group_error(name, group)
             at = filling.get((name, partition))
             batch = batches[at][2] if at is not None else None
-            if batch is None or batch.is_full or batch.shared != each.shared:
+            if batch is None or batch.add(each.body, each.envelope) is None:
                 at = filling[name, partition] = len(batches)
-                batch = OutgoingBatch(until=0, shared=each.shared)
+                batch = OutgoingBatch(until=0, shared=each.envelope.shared)
+                batch.add(each.body, each.envelope)
                 batch.sequence = 0
                 batch.time = self._times.now()
                 batches.append((each, partition, batch))
                 positions.append([])
             assert at is not None
-            batch.add(each.body, each.key, each.headers, each.extras)
             positions[at].append(number)
         encoded = [
             batch.encode(each.queue.id, partition, each.compression)

@@ -19,6 +19,7 @@ import asyncio
 from collections.abc import Hashable, Sequence
 from typing import Any, Final, NamedTuple
 
+from raftq.batch import encode_headers
 from raftq.client.encryption import OVERHEAD_BYTES
 from raftq.client.producing.many import fixed_partition
 from raftq.client.producing.outgoing import BATCH_BYTES, full_at
@@ -91,13 +92,13 @@ def _round_length(queue: SqsQueue, messages: Sequence[OutgoingMessage]) -> int:
     if len(messages) == 1:
         return 1
     batch_limit = full_at(queue.config, max(queue.partitions, 1))
-    bytes_before = 0
+    size = 0
     keys: set[bytes] = set()
     for position, message in enumerate(messages):
-        is_in_first_batch = bytes_before < batch_limit.size and position < batch_limit.messages
+        size += _size_of(message)
+        is_in_first_batch = size <= batch_limit.size and position < batch_limit.messages
         if message.key in keys and not is_in_first_batch:
             return position
-        bytes_before += len(message.body) + OVERHEAD_BYTES  # The client may encrypt it.
         if message.key is not None:
             keys.add(message.key)
     return len(messages)
@@ -134,12 +135,12 @@ class _BatchCapacity:
 
 
 def _size_of(message: OutgoingMessage) -> int:
-    size = len(message.body) + OVERHEAD_BYTES
-    for name, value in message.headers.items():
-        size += len(name)
-        if isinstance(value, str | bytes):
-            size += len(value)
-    return size
+    """Return the message's size in a batch, if the client encrypts it."""
+    try:
+        headers = encode_headers(message.headers)
+    except InvalidArgument:
+        return BATCH_BYTES + 1  # It shares no batch, and the client refuses it.
+    return len(message.body) + OVERHEAD_BYTES + len(message.key or b"") + len(headers)
 
 
 class _RoundSender:
