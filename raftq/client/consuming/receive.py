@@ -560,7 +560,14 @@ class Receiver(Generic[AnyMessage]):
         unread: dict[str, list[SettleItem]] = {}
         try:
             found = delivered_messages(
-                reply, target, self._settler, self._kind, self._times, unread
+                reply,
+                target,
+                self._settler,
+                self._kind,
+                self._times,
+                unread,
+                owner=self._sessions.of(group).owner if session else None,  # A lease has none.
+                visibility_us=self._timeout_us(visibility_us),
             )
             if not found and unread.keys() == {""}:
                 raise ProtocolError("messages were delivered without a batch")
@@ -631,7 +638,7 @@ class Receiver(Generic[AnyMessage]):
 
     def _timeout_us(self, visibility_us: int, /) -> int:
         """Return the visibility timeout that a delivery gets if this one was requested."""
-        return visibility_us or self._info.visibility_us
+        return visibility_us or (self._router.known(self._info.name) or self._info).visibility_us
 
     async def _pass_over(self, letters: list[AnyMessage], *, wait: float) -> None:
         """Acknowledge foreign messages, which unblocks their keys. After `wait`, that goes on in the background.

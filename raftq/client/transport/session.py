@@ -38,6 +38,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from raftq.client.losses import DeliveryOwner
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.admission import UNASKED_BYTES_MAX, PendingWrite
 from raftq.client.transport.connection import Connection, ResponseWait
@@ -115,6 +116,7 @@ class GroupSession:
         self._reattached = reattached
         self.id = SessionId(0)
         """0 until it is opened."""
+        self.owner = DeliveryOwner(router.outside.clock.monotonic)
         self.former_ids = deque[SessionId](maxlen=FORMER_SESSIONS_MAX)
         self.credits = SessionCredits(client_credits)
         self.failed_receives = 0
@@ -146,6 +148,7 @@ class GroupSession:
         return self._number
 
     async def close(self) -> None:
+        self.owner.end("the client was closed")
         for task in list(self._tasks):
             task.cancel()
 
@@ -564,6 +567,8 @@ class GroupSession:
     def _replace(self, session: SessionId) -> None:
         if self.id == session:
             self.former_ids.append(session)
+            self.owner.end("the session has expired")
+            self.owner = DeliveryOwner(self.owner.now)
             self.id = SessionId(0)
             self._connection = None
             self._outstanding.clear()
