@@ -93,6 +93,21 @@ def test_long_polls_hold_up_neither_writes_nor_each_other(world, connections, wa
     world.carry_out(scenario)
 
 
+def test_many_idle_readers_rarely_renew_their_polls(world, connections, monkeypatch):
+    async def scenario(client):
+        waiting = await start_waiting(client, wait_in_reader, count=20)
+        await asyncio.sleep(1)
+        sends = calls_of(monkeypatch, Connection, "send")
+        await asyncio.sleep(40)
+        renewals = [each for each in sends if each is not connections[0]]
+        assert 0 < len(renewals) <= 2 * 4 * len(waiting)
+        async with asyncio.timeout(0.2):
+            await client.send("idle", b"x")
+            assert all(await asyncio.gather(*waiting))
+
+    world.carry_out(scenario)
+
+
 def test_long_polls_survive_the_refusal_of_further_connections(world, connections, monkeypatch):
     dials = []
 

@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
 from raftq.client.options import OFFSET_MAX
+from raftq.client.ports import SECOND_US
 from raftq.client.reading.absent import (
     NO_OFFSETS,
     NOTHING_ABSENT,
@@ -46,6 +47,10 @@ Result = TypeVar("Result")
 READ_BYTES: Final = 1024 * 1024
 _BUFFER_BYTES: Final = 16 * READ_BYTES
 """The partitions that are read at once share this many bytes. Each still gets at least one batch."""
+_OVERFLOW_WAIT_US: Final = 20 * SECOND_US
+"""A long poll on an overflow connection lasts this long, or half the timeout. There are thousands of them, and
+renewing them often would leave the client and the node no time for writes.
+"""
 _CACHED_QUEUES: Final = 256
 """A client remembers the skipped offsets of this many queues."""
 
@@ -119,13 +124,15 @@ class QueueReads:
         may_have_removed = may_remove(info.config)
 
         async def attempt(deadline: RetryDeadline) -> BatchesReply:
-            leader = await router.to_leader(group, deadline.left())
-            if wait_us:
-                leader = await router.for_long_poll(leader, deadline.left() / 2)
+            main = await router.to_leader(group, deadline.left())
+            leader = await router.for_long_poll(main, deadline.left() / 2) if wait_us else main
+            poll_us = wait_us
+            if leader is not main:
+                poll_us = min(_OVERFLOW_WAIT_US, int(deadline.left() / 2 * SECOND_US))
             # Nodes with the feature SPARSE can leave removed messages out.
             omits = omits_removed and may_have_removed and handshake.SPARSE in leader.features
             parts = reading.encode_read(
-                ReadRequest(info.id, partition, offset, max_bytes, wait_us, omits)
+                ReadRequest(info.id, partition, offset, max_bytes, poll_us, omits)
             )
             # `is_patient` starts the timeout again while the download advances.
             frame = await leader.request(
@@ -134,6 +141,7 @@ class QueueReads:
                 deadline.left(),
                 is_patient=True,
                 request_class="long poll" if wait_us else "fetch",
+                wait=0 if leader is main else poll_us / SECOND_US,
             )
             if frame.was_forwarded:  # Another node leads the group, or the partition has moved.
                 router.find_leader_later(group)

@@ -302,17 +302,19 @@ class Connection(asyncio.BufferedProtocol):
         *,
         is_patient: bool = False,
         request_class: RequestClass | None = None,
+        wait: float = 0,
     ) -> Frame:
         """Send one request and wait for its reply, for at most `seconds` (rule 5).
 
-        If the wait ends first, a receive or read is cancelled, and so is any other fetch.
+        They include `wait`, the seconds in which no response is expected.
+        If they end first, a receive or read is cancelled, and so is any other fetch.
 
         Raises: Timeout (unknown), ConnectionFailed, NotLeader, Moved, or the error that came back.
         """
         future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
         stream = self.send(kind, parts, partial(resolve, future), request_class)
         try:
-            attempt = ResponseWait(self, future, seconds, is_patient=is_patient)
+            attempt = ResponseWait(self, future, seconds - wait, wait=wait, is_patient=is_patient)
             return await attempt.response(is_timed=kind != FrameKind.READ)
         except TimeoutError as error:
             if isinstance(error, RaftqError):
