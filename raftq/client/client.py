@@ -4,11 +4,11 @@ Connections open on first use; entering the block only checks that a node respon
 within `timeout` seconds, plus any `wait`.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 from ssl import SSLContext
-from typing import Final, Generic, Literal, Self, TypeVar, Unpack
+from typing import Final, Generic, Literal, Self, Unpack
 
 from raftq.batch import Headers, decode_headers, encode_headers
 from raftq.client import tracing
@@ -67,8 +67,6 @@ from raftq.text.parsing import Duration, Size, parse_duration
 from raftq.wire.control import check_subscription
 
 DEFAULT_TIMEOUT: Final = 30.0
-
-Sent = TypeVar("Sent")
 
 _NAME: Final = "raftq-python"
 
@@ -237,15 +235,19 @@ class BaseClient(
             return await tracing.SendSpan(queue, self._router.server, headers).send(work)
         body = as_bytes(body)
         envelope = envelope_of(key, headers, options, self._outside.clock)
-
-        def send(producer: Producer) -> Awaitable[Receipt]:
-            if producer.queue == queue:
-                return producer.send_encoded(body, envelope)
-            marked = _fallback_headers(queue, envelope.headers)
-            extras = MessageExtras(time=envelope.extras.time)
-            return producer.send_encoded(body, Envelope(envelope.key, marked, extras))
-
-        return await self._publish(queue, 1, send)
+        producer = self._producers.get(queue) or await self._producer_or_fallback(queue)
+        earlier = None
+        while True:
+            if producer.queue != queue:
+                marked = _fallback_headers(queue, envelope.headers)
+                envelope = Envelope(envelope.key, marked, MessageExtras(time=envelope.extras.time))
+            try:
+                return await producer.send_encoded(body, envelope)
+            except RaftqError as error:
+                if earlier is None and not isinstance(error, QueueNotFound):
+                    raise
+                producer = await self._next_producer(producer, error, earlier, count=1)
+                earlier = error
 
     async def send_many(
         self,
@@ -274,35 +276,21 @@ class BaseClient(
             return await tracing.batch_span(queue, self._router.server, headers, bodies).send(work)
         messages = encode_many(bodies, keys, headers, options, self._outside.clock)
         count = len(messages.bodies)
-
-        def send(producer: Producer) -> Awaitable[Receipts]:
-            if producer.queue == queue:
-                return producer.send_columns(messages)
-            marked = [_fallback_headers(queue, each) for each in messages.headers or [b""] * count]
-            return producer.send_columns(
-                MessageColumns(messages.bodies, messages.keys, marked, messages.times)
-            )
-
-        return await self._publish(queue, count, send)
-
-    async def _publish(
-        self, queue: str, count: int, send: Callable[[Producer], Awaitable[Sent]]
-    ) -> Sent:
-        """Send `count` messages to the queue, or to a new queue of its name, or else to the fallback queue."""
-        refusals: list[RaftqError] = []
-        try:
-            producer = self._producers.get(queue) or await self._producer_or_fallback(queue)
-            while True:
-                try:
-                    return await send(producer)
-                except QueueNotFound as error:
-                    if 0 < len(error.failed) < count:
-                        raise  # Sending all of them again would duplicate some.
-                    refusals.append(error)
-                    producer = await self._replace_producer(producer, error)
-        except RaftqError as error:
-            error.outcome = combined([error, *refusals]).outcome
-            raise
+        producer = self._producers.get(queue) or await self._producer_or_fallback(queue)
+        earlier = None
+        while True:
+            if producer.queue != queue:
+                marked = [
+                    _fallback_headers(queue, each) for each in messages.headers or [b""] * count
+                ]
+                messages = MessageColumns(messages.bodies, messages.keys, marked, messages.times)
+            try:
+                return await producer.send_columns(messages)
+            except RaftqError as error:
+                if earlier is None and not isinstance(error, QueueNotFound):
+                    raise
+                producer = await self._next_producer(producer, error, earlier, count=count)
+                earlier = error
 
     async def append(
         self,
@@ -438,6 +426,24 @@ class BaseClient(
             return await self._producer(queue)
         except QueueNotFound as error:
             return await self._producer(self._fallback_queue(queue, error))
+
+    async def _next_producer(
+        self, old: Producer, error: RaftqError, earlier: RaftqError | None, *, count: int
+    ) -> Producer:
+        """Return the producer with which to repeat a failed send of `count` messages, or raise its error.
+
+        `earlier` is the error of the call's previous attempt.
+        """
+        if earlier is not None:
+            error.outcome = combined([earlier, error]).outcome
+        were_some_stored = 0 < len(error.failed) < count
+        if were_some_stored or not isinstance(error, QueueNotFound):
+            raise error
+        try:
+            return await self._replace_producer(old, error)
+        except RaftqError as lookup_error:
+            lookup_error.outcome = error.outcome
+            raise
 
     async def _replace_producer(self, old: Producer, missing: QueueNotFound) -> Producer:
         """Return the shared producer to use after that of a deleted queue. Raises: QueueNotFound if there is none."""

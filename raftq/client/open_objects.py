@@ -16,7 +16,7 @@ class OpenObjects(Generic[Opened]):
         self.is_closing = False
 
     def add(self, opened: Opened) -> None:
-        """Raises: InvalidArgument once the client is closing, because nothing would close the object."""
+        """Register an object. Raises: InvalidArgument if the client is closing, and so would miss it."""
         if self.is_closing:
             raise closed_error()
         self._objects[opened] = None

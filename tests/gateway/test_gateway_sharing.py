@@ -163,7 +163,7 @@ async def test_a_batch_is_one_request_whatever_its_size_and_partitions(gateway, 
     assert len(requests) == 4
 
 
-@pytest.mark.parametrize(("size", "limit"), [(100_000, {}), (10, {"max_messages": 24})])
+@pytest.mark.parametrize(("size", "limit"), [(80_000, {}), (10, {"max_messages": 24})])
 @simulated
 async def test_no_entry_overtakes_a_failed_one_of_its_group(gateway, monkeypatch, size, limit):
     """A raftq batch has room for three of these."""

@@ -31,7 +31,7 @@ class SubmitFailures:
         self._errors.append(error)
 
     def raise_all(self) -> None:
-        """Raises: an ExceptionGroup of the errors since the last call, if there are any."""
+        """Raise an ExceptionGroup of the errors since the last call, if there are any."""
         errors, self._errors = self._errors, []
         self.unreported = 0
         if errors:

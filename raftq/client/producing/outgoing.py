@@ -227,18 +227,12 @@ class OutgoingBatch:
         full = self.full
         if position and (size > full.size or position >= full.messages):
             return None
-        if envelope is not BARE or not self.is_plain:
-            if envelope.shared != self.shared:
-                if not self._accepts(envelope.shared):
-                    return None
-                self._differing[position] = envelope.shared
-            self._add_envelope(position, envelope)
-        self.bodies.append(body)
-        self.size = size
-        return position
-
-    def _add_envelope(self, position: int, envelope: Envelope) -> None:
-        self.is_plain = False
+        if envelope.shared is not self.shared and envelope.shared != self.shared:
+            if not self._accepts(envelope.shared):
+                return None
+            self._differing[position] = envelope.shared
+        if envelope is not BARE:
+            self.is_plain = False
         if envelope.key or self.keys is not None:
             if self.keys is None:
                 self.keys = [b""] * position
@@ -249,6 +243,9 @@ class OutgoingBatch:
             self.headers.append(envelope.headers)
         if envelope.extras is not PLAIN or self.times is not None:
             self._add_extras(position, envelope.extras)
+        self.bodies.append(body)
+        self.size = size
+        return position
 
     def _add_extras(self, position: int, extras: MessageExtras) -> None:
         if self.times is None:

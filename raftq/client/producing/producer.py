@@ -30,7 +30,6 @@ from raftq.client.encryption import Seal
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.open_objects import OpenObjects
 from raftq.client.options import (
-    NOTHING,
     ManyOptions,
     MessageOptions,
     SharedOptions,
@@ -468,8 +467,21 @@ class Producer:
             body = self._seal_body(as_bytes(body))
         elif type(body) is not bytes:
             body = as_bytes(body)
-        if len(body) > self._max_message_bytes or self._buffered >= BUFFER_BYTES:
+        size = len(body)
+        if size > self._max_message_bytes or self._buffered >= BUFFER_BYTES:
             return self._add_later(body, envelope, is_awaited)
+        if envelope is BARE:
+            # Fast path: one more body in a batch that holds only bodies, and does not become full.
+            batch = self._send_queues[self._keyless[self._sticky % len(self._keyless)]].open
+            if batch is not None and batch.is_plain and batch.is_bounded is is_awaited:
+                position = len(batch.bodies)
+                if batch.size + size < batch.full.size and position + 1 < batch.full.messages:
+                    batch.bodies.append(body)
+                    batch.size += size
+                    self._buffered += size
+                    if is_awaited:
+                        batch.awaited.append(position)
+                    return batch, position
         return self._add(body, envelope, is_awaited)
 
     async def _add_later(self, body: bytes, envelope: Envelope, is_awaited: bool) -> BatchPosition:
@@ -500,11 +512,10 @@ class Producer:
 
     def _add(self, body: bytes, envelope: Envelope, is_awaited: bool) -> BatchPosition:
         """Add a message to its partition's open batch."""
-        route = None
-        if envelope is not BARE:
-            if envelope.shared is not NOTHING:
-                warn_if_one_never_due(self._info, envelope, self._clock)
-            route = envelope.key or envelope.extras.dedup  # Duplicates must reach one partition.
+        extras, shared = envelope.extras, envelope.shared
+        if extras.due or shared.delay_us or shared.ttl_us:
+            warn_if_one_never_due(self._info, envelope, self._clock)
+        route = envelope.key or extras.dedup  # Duplicates must reach the same partition.
         while True:
             if route:
                 self._follow_metadata()

@@ -72,6 +72,7 @@ from raftq.client.transport.send_backoff import SendBackoff, lacks_capacity
 from raftq.env import Buffer
 from raftq.errors import (
     ConnectionFailed,
+    MessageTooLarge,
     ProducerFenced,
     ProtocolError,
     QueueFull,
@@ -382,6 +383,10 @@ class SendQueue:
         backoff_reason = self._backoff.reason
         if self._is_admitted or (backoff_reason is None and not admission.groups):
             return False
+        if isinstance(backoff_reason, QueueFull) and self._may_be_one_calls_fault(
+            batch, backoff_reason
+        ):
+            return False  # It would never be admitted, and `_refused` ends it.
         if not admission.must_request(
             self._group, connection, batch.size, backoff_reason=backoff_reason
         ):
@@ -556,6 +561,8 @@ class SendQueue:
 
     def _refused(self, batch: OutgoingBatch, error: WireError) -> None:
         """The batch was not applied by this attempt."""
+        if isinstance(error, MessageTooLarge | QueueFull) and self._backoff.reason is None:
+            self._router.suspect_move(self._identity.queue.name)  # Its limits may be lower now.
         if isinstance(error, ProducerFenced | QueueNotFound):
             self._end(error)
         elif isinstance(error, SequenceGap | SessionExpired):
@@ -564,8 +571,7 @@ class SendQueue:
             self._renew = self._renew or batch is self._outstanding[0]
             self._recover(error)
         elif isinstance(error, RaftqError) and self._may_be_one_calls_fault(batch, error):
-            self._router.suspect_move(self._identity.queue.name)  # Its options may have changed.
-            if len(batch.bodies) == 1 or batch.refusal is not None:
+            if not batch.is_shared or len(batch.bodies) == 1 or batch.refusal is not None:
                 self._give_up(batch, error)
                 return
             batch.refusal = error
@@ -581,9 +587,8 @@ class SendQueue:
             self._give_up(batch, error)
 
     def _may_be_one_calls_fault(self, batch: OutgoingBatch, error: RaftqError) -> bool:
-        return batch.is_shared and is_refused_for_contents(
-            batch, error, self._identity.known_queue()
-        )
+        is_of_calls = batch.is_shared or batch.is_bounded  # A `PartitionWriter` has no others.
+        return is_of_calls and is_refused_for_contents(batch, error, self._identity.known_queue())
 
     def _queue_again(self, batch: OutgoingBatch) -> None:
         """Put a batch that is not in the log at the front, without the messages for which it was refused."""

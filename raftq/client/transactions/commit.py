@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple, cast
 from raftq.batch import Header, encode_one, read_header
 from raftq.batch.conditions import AppendCondition
 from raftq.client.compat import older_nodes
+from raftq.client.consuming.confirmations import record_losses
 from raftq.client.consuming.settle import (
     RangesByTarget,
     Settling,
@@ -370,6 +371,7 @@ class TransactionCommit:
 
     async def requeue(self, messages: Iterable[BaseMessage], reason: str, *, count: bool) -> None:
         """Nack messages. Errors are ignored: the delivery has ended, or its visibility timeout will."""
+        record_losses(messages, "its transaction has requeued it")
         with suppress(RaftqError):
             await self._settling.nack(messages, delay=0.0, reason=reason, count=count, reject=False)
 

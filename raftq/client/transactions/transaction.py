@@ -25,6 +25,7 @@ from typing import Generic, Self, Unpack
 
 from raftq.batch import Headers
 from raftq.client import tracing
+from raftq.client.consuming.confirmations import record_losses
 from raftq.client.consuming.receive import FindReceiver, Receiver, Receivers, check_receive
 from raftq.client.consuming.settle import DirectSettler, notify_settled, ranges_of, requeue, runs_of
 from raftq.client.message import AnyMessage, BaseMessage
@@ -119,6 +120,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
                 else:
                     span.fail(error)
             self._spans.clear()
+            record_losses(self._commit.received, "its transaction has ended")
             self._was_used = bool(self._commit.locations)
             # A message refers to its transaction, and the garbage collector would never free that cycle.
             # The commit is replaced and not emptied, or a task that still has it could send only a part.
@@ -358,7 +360,8 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         clock = self._router.outside.clock
         began_us = clock.monotonic()
         try:
-            stored = await self._committer.commit(commit)
+            with self._settling.committing(commit.acked):
+                stored = await self._committer.commit(commit)
         except asyncio.CancelledError:
             requeue(self._sessions, runs_of(commit.received))
             raise

@@ -1,0 +1,229 @@
+"""A call stores what it was given, fails only for its own fault, and is not dropped by a close."""
+
+import asyncio
+import random
+from functools import wraps
+from inspect import signature
+
+import pytest
+from support.secured_world import SecuredWorld
+
+from raftq import errors
+from raftq.client.producing import producer as producing
+from raftq.client.producing.encoding import Envelope, encode_many
+from raftq.client.producing.identity import ProducerIdentity
+from raftq.client.producing.many import cut
+from raftq.client.producing.outgoing import BatchLimits, OutgoingBatch
+from raftq.client.producing.send_queue import SendQueue
+from raftq.outcomes import combined
+
+
+def simulated(test):
+    """Run `test(client, admin, ...)` with two new clients of a simulated cluster."""
+
+    @wraps(test)
+    def run(**arguments):
+        async def scenario(admin):
+            async with world.client() as client:
+                await test(client, admin, **arguments)
+
+        with SecuredWorld(secured=False, groups=2) as world:
+            world.call(scenario)
+
+    del run.__wrapped__
+    run.__signature__ = signature(test).replace(
+        parameters=[*signature(test).parameters.values()][2:]
+    )
+    return run
+
+
+async def stored(admin, queue="q"):
+    return [each async for each in admin.reader(queue, partition="all", follow=False)]
+
+
+async def outcomes(calls):
+    return await asyncio.gather(*calls, return_exceptions=True)
+
+
+@pytest.mark.parametrize(
+    "kind", ["send", "send_many", "append", "submit", "waiting submit", "tx.send", "tx.append"]
+)
+@simulated
+async def test_a_call_takes_its_arguments_before_it_suspends(client, admin, kind, monkeypatch):
+    await admin.create_queue("q", partitions=1, retain="log", index_keys=True)
+    body, headers, versions = bytearray(b"given"), {"customer": "ann"}, {b"k": None}
+    bodies, keys = [body], [b"k"]
+    one, many = {"key": b"k", "headers": headers}, {"keys": keys, "headers": [headers]}
+    producer = await admin.producer("q", linger=1).open()
+    if kind == "waiting submit":
+        monkeypatch.setattr(producing, "BUFFER_BYTES", 1)
+        await producer.submit(b"fills the buffer")
+    async with client.transaction() as tx:
+        calls = {
+            "send": lambda: client.send("q", body, **one),
+            "send_many": lambda: client.send_many("q", bodies, **many),
+            "append": lambda: client.append("q", bodies, expected_versions=versions, **many),
+            "submit": lambda: producer.submit(body, **one),
+            "tx.send": lambda: tx.send("q", body, **one),
+            "tx.append": lambda: tx.append("q", bodies, expected_versions=versions, **many),
+        }
+        call = asyncio.create_task(calls[kind.removeprefix("waiting ")]())
+        await asyncio.sleep(0)
+        body[:], headers["customer"], versions[b"k"] = b"other", "bob", 7
+        bodies[0] = keys[0] = b"other"
+        await call
+    await producer.flush()
+    last = (await stored(admin))[-1]
+    assert (last.body, last.key, last.headers) == (b"given", b"k", {"customer": "ann"})
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_lists_and_single_messages_are_batched_alike(seed):
+    rng, full = random.Random(seed), BatchLimits(size=100, messages=4)
+    bodies = [bytes(rng.choice([0, 5, 40, 120])) for _ in range(200)]
+    keys = [rng.choice([None, b"key"]) for _ in bodies]
+    headers = [rng.choice([None, {"a": 1}, {"a": "é" * 20}]) for _ in bodies]
+    messages = encode_many(bodies, keys, headers, {}, None)
+    batches = []
+    for body, *rest in zip(bodies, messages.keys, messages.headers, strict=True):
+        while not batches or batches[-1].add(body, Envelope(*rest)) is None:
+            batches.append(OutgoingBatch(until=0, full=full))
+    filled = [(len(each.bodies), each.size) for each in batches]
+    assert filled == [(stop - start, size) for start, stop, size in cut(messages, full)]
+    assert all(count == 1 or (size <= 100 and count <= 4) for count, size in filled)
+
+
+@simulated
+async def test_large_headers_count_towards_a_batch(client, admin):
+    await admin.create_queue("q", partitions=1)
+    assert len(await client.send_many("q", [b""] * 300, headers={"a": bytes(60_000)})) == 300
+
+
+@pytest.mark.parametrize(
+    ("change", "bad", "error"),
+    [
+        ({"max_message_bytes": 2_000}, {"body": bytes(3_000)}, errors.MessageTooLarge),
+        ({"max_bytes": 2_000}, {"body": bytes(3_000)}, errors.QueueFull),
+        ({"max_bytes": None}, {"priority": 1}, errors.InvalidArgument),
+    ],
+)
+@pytest.mark.parametrize("name", [None, "till"])
+@simulated
+async def test_a_refused_message_fails_alone(client, admin, change, bad, error, name):
+    await admin.create_queue("q", partitions=1)
+    producer = await client.producer("q", name=name).open()
+    await admin.update_queue("q", **change)
+    await asyncio.sleep(1)
+    pending = []
+    for number in range(40):
+        good = {"body": b"%d" % number, "headers": {"n": number}, "priority": 0, "ttl": 99 + number}
+        pending.append(await producer.submit(**good | (bad if number % 9 == 0 else {})))
+    behind = asyncio.create_task(producer.send_many([b"40"], headers={"n": 40}))
+    with pytest.raises(ExceptionGroup):
+        await producer.flush()
+    assert all(each.done() for each in pending)
+    results = [*await outcomes(pending), *await behind]
+    assert {(type(each), each.outcome) for each in results[::9]} == {(error, "not_applied")}
+    expected = [(results[n].offset, b"%d" % n, {"n": n}) for n in range(41) if n % 9]
+    assert [(each.offset, each.body, each.headers) for each in await stored(admin)] == expected
+
+
+@pytest.mark.parametrize("kind", ["send", "send_many", "transaction"])
+@simulated
+async def test_the_first_message_after_a_raised_limit_is_stored(client, admin, kind):
+    await admin.create_queue("q", partitions=1, max_message_bytes=2_000)
+    await client.send("q", b"")
+    await admin.update_queue("q", max_message_bytes=4_000, compression="lz4")
+    async with client.transaction() as tx:
+        if kind == "send_many":
+            await client.send_many("q", [bytes(3_000)])
+        else:
+            await (client if kind == "send" else tx).send("q", bytes(3_000))
+    assert [len(each.body) for each in await stored(admin)] == [0, 3_000]
+
+
+@simulated
+async def test_close_stores_what_producers_that_opened_together_have_buffered(client, admin):
+    async def load(name):
+        producer = client.producer("q", name=name, linger=5)
+        await asyncio.gather(producer.open(), producer.open())
+        await producer.submit(b"")
+        await producer.open()
+        await producer.submit(b"")
+
+    await admin.create_queue("q", partitions=2)
+    await asyncio.gather(*map(load, [None, None, "a", "b"]))
+    await asyncio.gather(client.close(), client.close())
+    assert len(await stored(admin)) == 8
+    assert not list(client._resources.producers)
+
+
+@pytest.mark.parametrize("end", ["no flush", "cancelled", "deleted", "exception"])
+@simulated
+async def test_close_says_how_many_it_could_not_store(client, admin, end, caplog):
+    await admin.create_queue("q", partitions=2)
+    producer = await client.producer("q", linger=10).open()
+    for number in range(7):
+        await producer.submit(b"", key=b"%d" % number)
+    if end in {"deleted", "exception"}:
+        await admin.delete_queue("q")
+        await asyncio.sleep(2)
+    if end == "exception":
+        await producer.__aexit__(ValueError, ValueError(), None)
+    closing = asyncio.create_task(client.close(flush=end != "no flush"))
+    await asyncio.sleep(0)
+    if end == "cancelled":
+        closing.cancel()
+    await outcomes([closing])
+    [warning] = [each.message for each in caplog.records if each.name == "raftq.client"]
+    assert warning.startswith("7 messages submitted to 'q' failed")
+
+
+@simulated
+async def test_a_send_that_outlasts_its_transaction_is_refused(client, admin):
+    await admin.create_queue("q")
+    async with client.transaction() as tx:
+        late = [asyncio.create_task(each) for each in (tx.send("q", b""), tx.append("q", [b""]))]
+        await asyncio.sleep(0)
+    assert list(map(type, await outcomes(late))) == [errors.InvalidArgument] * 2
+
+
+def test_any_unknown_part_makes_the_whole_unknown():
+    refused, lost = errors.QueueFull(failed=(1,)), errors.Timeout(failed=(2,))
+    whole = combined([refused, lost])
+    assert (type(whole), whole.outcome, whole.failed) == (errors.QueueFull, "unknown", (1, 2))
+    assert combined([refused, refused]).outcome == "not_applied"
+
+
+@pytest.mark.parametrize("seed", range(3))
+@simulated
+async def test_one_of_several_openers_of_a_name_gets_every_partition(
+    client, admin, seed, monkeypatch
+):
+    rng, request = random.Random(seed), ProducerIdentity._open
+
+    async def delayed(*arguments):
+        await asyncio.sleep(rng.random() / 10)
+        return await request(*arguments)
+
+    monkeypatch.setattr(ProducerIdentity, "_open", delayed)
+    await admin.create_queue("q", partitions=6)
+    keys = {await admin.partition_of("q", b"%d" % n): b"%d" % n for n in range(40)}.values()
+    for _ in range(4):
+        opening = [each.producer("q", name="till").open() for each in (client, admin, client)]
+        written = []
+        for producer in await asyncio.gather(*opening):
+            results = await outcomes(producer.send(b"", key=key) for key in keys)
+            written.append(sum(not isinstance(each, errors.ProducerFenced) for each in results))
+        assert sorted(written) == [0, 0, 6]
+
+
+@simulated
+async def test_concurrent_sends_share_one_opening_and_wait_in_order(client, admin, monkeypatch):
+    built, build = [], SendQueue.__init__
+    monkeypatch.setattr(SendQueue, "__init__", lambda *a, **k: built.append(build(*a, **k)))
+    monkeypatch.setattr(producing, "BUFFER_BYTES", 50)
+    await admin.create_queue("q", partitions=4)
+    receipts = await asyncio.gather(*(client.send("q", b"body", key=b"k") for _ in range(100)))
+    assert len(built) == 4
+    assert [each.offset for each in receipts] == list(range(100))
