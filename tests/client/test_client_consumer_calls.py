@@ -8,7 +8,7 @@ from fake_server import K, run
 from support.server_world import World
 
 from raftq.client.consuming import prefetch, settle
-from raftq.errors import AccessDenied, RaftqError, StaleReceipt
+from raftq.errors import AccessDenied, RaftqError, SessionExpired, StaleReceipt, Timeout
 
 
 @asynccontextmanager
@@ -68,6 +68,18 @@ def test_an_ack_that_is_stale_after_its_own_lost_response_is_unknown():
             cluster.loop.call_later(10, cluster.n1.delay.clear)
             with pytest.raises(StaleReceipt) as raised:
                 await consumer.flush()
+            assert raised.value.outcome == "unknown"
+
+    run(scenario)
+
+
+def test_an_ack_is_unknown_if_its_session_expires_before_the_retry():
+    async def scenario(cluster):
+        async with filled(cluster, 1) as client:
+            [message] = await client.receive("q")
+            cluster.n1.refuse[K.SETTLE] = [Timeout(), SessionExpired(), SessionExpired()]
+            with pytest.raises(StaleReceipt) as raised:
+                await message.ack()
             assert raised.value.outcome == "unknown"
 
     run(scenario)

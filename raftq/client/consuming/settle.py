@@ -394,6 +394,9 @@ class Settling:
                 return [*errors, error_about(error, failed)]
             if stale:
                 errors.append(stale_error(receipts_of(target, stale)))
+                if deadline.unknown and target.session != self._sessions.of(target.group).id:
+                    # The response to an earlier attempt has expired with its session.
+                    errors[-1].outcome = "unknown"
         return errors
 
     async def send(
