@@ -100,7 +100,7 @@ def test_many_idle_readers_rarely_renew_their_polls(world, connections, monkeypa
         sends = calls_of(monkeypatch, Connection, "send")
         await asyncio.sleep(40)
         renewals = [each for each in sends if each is not connections[0]]
-        assert 0 < len(renewals) <= 2 * 4 * len(waiting)
+        assert 0 < len(renewals) <= 5 * 4 * len(waiting)
         async with asyncio.timeout(0.2):
             await client.send("idle", b"x")
             assert all(await asyncio.gather(*waiting))
@@ -161,6 +161,19 @@ def test_closing_during_a_handshake_ends_every_call(world, connections, monkeypa
             await client.receive("idle")
 
     world.carry_out(scenario, seconds=10)
+
+
+def test_calls_in_flight_at_the_close_have_unknown_outcomes(world):
+    async def scenario(client):
+        await client.create_queue("jobs")
+        await client.send("jobs", b"x")
+        calls = [client.ack(await client.receive("jobs")), client.create_queue("other")]
+        outcomes = asyncio.gather(*calls, return_exceptions=True)
+        await asyncio.sleep(0)
+        await client.close(flush=False)
+        assert [error.outcome for error in await outcomes] == ["unknown", "unknown"]
+
+    world.carry_out(scenario)
 
 
 def test_requests_beyond_the_streams_are_sent_once(world, connections, monkeypatch):

@@ -27,6 +27,7 @@ from raftq.errors import (
     ClusterMismatch,
     ConnectionFailed,
     CredentialsExpired,
+    InvalidArgument,
     NoQuorum,
     Outcome,
     ProtocolError,
@@ -130,7 +131,9 @@ class RetryDeadline:
                 if not repeatable:
                     raise error
             if not error.retriable:
-                if self.unknown and isinstance(error, _REFUSALS):
+                # A client that was closed meanwhile raises a plain InvalidArgument.
+                is_refusal = isinstance(error, _REFUSALS) or type(error) is InvalidArgument
+                if self.unknown and is_refusal:
                     # Such a refusal says nothing about the attempts before it.
                     raise type(error)(str(error), outcome="unknown") from error
                 raise error
