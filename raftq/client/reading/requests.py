@@ -48,7 +48,7 @@ READ_BYTES: Final = 1024 * 1024
 _BUFFER_BYTES: Final = 16 * READ_BYTES
 """The partitions that are read at once share this many bytes. Each still gets at least one batch."""
 _OVERFLOW_WAIT_US: Final = 20 * SECOND_US
-"""A long poll on an overflow connection lasts this long, or half the timeout. There are thousands of them, and
+"""A long poll on an overflow connection lasts up to this long, or half the timeout. There are thousands of them, and
 renewing them often would leave the client and the node no time for writes.
 """
 _CACHED_QUEUES: Final = 256
@@ -129,6 +129,7 @@ class QueueReads:
             poll_us = wait_us
             if leader is not main:
                 poll_us = min(_OVERFLOW_WAIT_US, int(deadline.left() / 2 * SECOND_US))
+                poll_us -= router.outside.entropy.below(poll_us // 2 + 1)  # Spreads the renewals.
             # Nodes with the feature SPARSE can leave removed messages out.
             omits = omits_removed and may_have_removed and handshake.SPARSE in leader.features
             parts = reading.encode_read(
