@@ -106,6 +106,10 @@ class File(Protocol):
     def close(self) -> None: ...
 
 
+class NotOpenedError(OSError):
+    """A file or directory could not be opened. Unlike a failed sync, that has lost nothing, and may be retried."""
+
+
 class Disk(Protocol):
     """One data directory."""
 

@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Literal, TypeVar
 
-from raftq.env import Buffer, File
+from raftq.env import Buffer, File, NotOpenedError
 from raftq.env.aio import AioSync, AioUnavailableError
 from raftq.env.clock import monotonic_seconds
 from raftq.env.descriptors import DescriptorReserve
@@ -201,7 +201,7 @@ class RealFile:
         return b"".join(parts)
 
     def size(self) -> int:
-        return os.fstat(self._fd).st_size
+        return self._retries.call(partial(os.fstat, self._fd)).st_size
 
     def close(self) -> None:
         """Close the file, after any outstanding sync has returned. Idempotent."""
@@ -222,6 +222,7 @@ class RealDisk:
         self._is_unlocking = False
         self._reserve = DescriptorReserve()
         self._retries = _ReadRetries()
+        self._free_bytes: int | None = None
         # A volume may be root's, with the node's files in it. A new directory follows its parent.
         nearest = next(each for each in (self._root, *self._root.parents) if each.exists())
         self._owner = owner_of(nearest, self._root / "node")
@@ -346,8 +347,15 @@ class RealDisk:
             done(OSError(errno.ECANCELED, "the data directory is being closed"))
 
     def free_bytes(self) -> int:
-        facts = os.statvfs(self._root)
-        return facts.f_bavail * facts.f_frsize
+        """The free space, or its last known value after an error. If the disk has failed, a write reports that."""
+        try:
+            facts = os.statvfs(self._root)
+        except OSError as error:
+            if self._free_bytes is not None and not isinstance(error, _LASTING_ERRORS):
+                return self._free_bytes
+            facts = self._retries.repeat(partial(os.statvfs, self._root), error)
+        self._free_bytes = facts.f_bavail * facts.f_frsize
+        return self._free_bytes
 
     def lock(self) -> None:
         assert self._lock_fd is None, "this disk is already locked"
@@ -485,7 +493,12 @@ def _is_last_reference(fd: int) -> bool:
 
 
 def _sync_directory(full: pathlib.Path) -> None:
-    fd = os.open(full, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        fd = os.open(full, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    except _LASTING_ERRORS:
+        raise
+    except OSError as error:
+        raise NotOpenedError(error.errno, error.strerror, str(full)) from error
     try:
         if not _full_fsync(fd):
             os.fsync(fd)

@@ -265,6 +265,7 @@ class Group:
             restore=self._restore,
             replace_core=partial(self._replace_core, environment.entropy.below),
             snapshot_soon=snapshot_soon,
+            snapshot_now=self.snapshotter.take_now,
             finish_snapshot=loader.finish,
         )
         reclaimer = SpaceReclaimer(
@@ -597,6 +598,8 @@ class Group:
         self.raft.tick(now, self._clock.wall())
         if now >= min(self.log.deadline, self.log.next_space_check):
             self.log.tick(now)
+            if self.log.has_failed:
+                return
             if self.log.is_full:
                 self.end_quiet()  # To notice free space, and transfer leadership, without delay.
         if now >= self.maintenance.run_at or self.raft.log.damaged:

@@ -29,12 +29,14 @@ from raftq.host.transport.link import Link
 from raftq.host.transport.links import Links
 from raftq.host.transport.peers import Handshake, is_claim
 from raftq.host.tuning import DEFAULT_TUNING, Tuning
-from raftq.ids import ClusterId, GroupId, Micros, ReplicaId
+from raftq.ids import METADATA_GROUP, ClusterId, GroupId, Micros, ReplicaId
 from raftq.limits import FEATURE_LEVEL, SLOW_MICROS
 from raftq.machine import Machine
+from raftq.observability.logs import logger
 from raftq.raft import Message
 from raftq.raft.messages import AppendReply
 from raftq.storage.group_log import GroupLog
+from raftq.storage.read_guard import UnreadableLogError
 from raftq.wire import cbor
 from raftq.wire.frames import FrameKind
 from raftq.wire.handshake import DirectoryLineage
@@ -52,6 +54,10 @@ _POSTPONE_MICROS = 5_000
 
 Each lone entry sets a short deadline that its commit lifts. Waking up costs more than setting a timer.
 """
+
+_log = logger("raftq.host")
+
+_ACTIVATION_RETRY_SECONDS = 1.0
 
 
 class Host:
@@ -422,6 +428,11 @@ class Host:
             else:
                 self.bootstrap_state.message(node, body)
             self.levels.advance()
+        except UnreadableLogError as error:
+            # The node is not active yet. The peer repeats its part of the step on the next connection.
+            self.bootstrap_state.refused(str(error))
+            _log.warning("read failed, reading again", group=METADATA_GROUP, reason=str(error))
+            self.loop.call_later(_ACTIVATION_RETRY_SECONDS, self._reconnect_if_inactive, node)
         except OSError as error:
             # The step may be half done and no peer will repeat it. The next start resumes it.
             self._failed(error)
@@ -430,3 +441,7 @@ class Host:
         if self.levels.is_behind(node):
             # Also discards the frames that arrived together with this one.
             raise ProtocolError(f"the feature level that node {node} requires could not be stored")
+
+    def _reconnect_if_inactive(self, node: str) -> None:
+        if not self._stopped and self.identity.state != "active":
+            self.links.link(node).close("a read error has interrupted this node's activation")

@@ -10,7 +10,7 @@ Rules
 
 1. Nothing above `bound` is compacted. Those entries may be applied again from the older snapshot if
    the newer one is corrupted, or sent to a peer after a snapshot that is in flight, or kept for a
-   tool that is reading the files (a log lease).
+   tool that is reading the files (a log lease). The one exception is `release_past_hole`.
 2. The patches are made durable first, then the file that records what was deleted (`horizon.py`), and then
    the segment is deleted. A crash in between leaves an extra file, which `sweep` deletes.
 3. The active segment and the one before it are kept, so that term and vote come from writes known to
@@ -25,6 +25,7 @@ Rules
 
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
 from raftq.env import Disk
@@ -180,7 +181,8 @@ class Compaction:
         if self.can_begin_before(base.index) and not self.is_busy:
             contents.begin_before(base)
             self._save(self._horizon(), lambda: None)
-            self._patches.load()
+            with suppress(OSError):  # Repair lists the patches again.
+                self._patches.load()
 
     def record_reset(self) -> None:
         """Name the last reset in the horizon if it has kept the log. Offline readers depend on that."""
@@ -201,10 +203,19 @@ class Compaction:
 
     def release(self, through: Index, chain: bytes) -> bool:
         """Remove the truncated entries up to `through`; False if that is not possible now."""
+        return through <= self.bound and self._release(through, chain)
+
+    def release_past_hole(self, snapshot: SnapshotMeta) -> bool:
+        """Remove the entries up to a snapshot, even the only one, because a hole keeps them from being replayed."""
+        leased_after = self._snapshots.held_after
+        is_leased = leased_after is not None and leased_after < snapshot.index
+        return not is_leased and self._release(snapshot.index, snapshot.chain)
+
+    def _release(self, through: Index, chain: bytes) -> bool:
         contents = self._contents
         if through > contents.entries.last_index:
             return False  # Its write is still queued, and `chain` fits no earlier entry.
-        if self.is_busy or through > self.bound or through <= contents.base.index:
+        if self.is_busy or through <= contents.base.index:
             return False
         base = self._base_at(through, chain)
         first_kept = self._first_kept_segment(Index(through + 1))
@@ -578,6 +589,10 @@ class Compaction:
 
     def sweep(self) -> None:
         """Delete the segments and patches that are no longer read."""
+        with suppress(OSError):  # The directory cannot be listed. The next pass sweeps again.
+            self._remove_unused_files()
+
+    def _remove_unused_files(self) -> None:
         contents = self._contents
         if contents.horizon is None or self.closed:
             return

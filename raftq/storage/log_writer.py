@@ -19,6 +19,8 @@ Rules
     that, no part of the unit has been written: it stays queued, unacknowledged, and is retried.
 6.  A reset that keeps the log gets a segment of its own, which compaction can pack without copying anything
     (`resets.py`). An idle log begins the next segment with two marks, so that packing need not wait for a write.
+7.  If a file cannot be opened or measured, nothing is lost, so writes wait as under rule 5. Otherwise a passing
+    read error would stop the node. The log fails once that has lasted for `UNREADABLE_EXIT_MICROS`.
 """
 
 import errno
@@ -26,7 +28,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from raftq.env import Clock, Disk
+from raftq.env import Clock, Disk, NotOpenedError
 from raftq.ids import NEVER, Index, Micros, WriteSeq
 from raftq.limits import (
     IDLE_MARK_MICROS,
@@ -34,6 +36,7 @@ from raftq.limits import (
     MIB,
     SECOND,
     STALLED_SYNC_MICROS,
+    UNREADABLE_EXIT_MICROS,
     UNSYNCED_BYTES_MAX,
 )
 from raftq.raft.entry import Buffer, Entry
@@ -41,7 +44,7 @@ from raftq.raft.ready import Write
 from raftq.storage import index_file
 from raftq.storage.append import AppendedState, state_after
 from raftq.storage.index_file import TailDiscard
-from raftq.storage.reading import LogFiles
+from raftq.storage.reading import LogFiles, is_read_error
 from raftq.storage.recovery import RecoveredLog
 from raftq.storage.replay import ResetPlace
 from raftq.storage.segment import SEGMENT_HEADER_BYTES, segment_name
@@ -105,7 +108,9 @@ class LogWriter:
         self.is_critical = False
         """Half of the reserve is gone too. The rest is for acks and compaction, not for fetching history."""
         self.shortage: str | None = None
-        """Why writes are paused (no disk space, no descriptor), or None."""
+        """Why writes are paused (no disk space, no descriptor, a read error), or None."""
+        self._unreadable_since = NEVER
+        """Since when the reason has been a read error (rule 7)."""
         self._paused_at = Micros(0)
         self._file_bytes = 0
         """The newest segment's file is at least this long."""
@@ -247,24 +252,33 @@ class LogWriter:
         assert file is not None
         try:
             size = file.size()
+        except OSError as error:
+            self._pause_or_fail(error, is_read=True)
+            return False
+        try:
             if size < end:
                 file.write(size, [bytes(end - size)])
         except OSError as error:
-            self._pause_or_fail(error)
+            self._pause_or_fail(error, is_read=False)
             return False
         self._file_bytes = max(size, end)
         return True
 
-    def _pause_or_fail(self, error: OSError) -> None:
+    def _pause_or_fail(self, error: OSError, *, is_read: bool) -> None:
         """Handle an error that occurred before any byte of a unit was written."""
-        if error.errno not in _SHORTAGES:
-            self.fail(error)
-            return
         now = self._clock.monotonic()
         if self.shortage is None:
             self._paused_at = now
+            self._unreadable_since = NEVER
+        if error.errno in _SHORTAGES:
+            self._unreadable_since = NEVER
+            self.is_full = True
+        else:
+            self._unreadable_since = min(self._unreadable_since, now)
+            if not is_read or now - self._unreadable_since >= UNREADABLE_EXIT_MICROS:
+                self.fail(error)
+                return
         self.shortage = error.strerror or str(error)
-        self.is_full = True
         self.deadline = min(self.deadline, Micros(now + SPACE_CHECK_MICROS))
 
     def _put(self, queued: _QueuedWrite, *, waited: bool) -> None:
@@ -420,11 +434,14 @@ class LogWriter:
                 if not self._spare.has_failed:
                     return False
                 prepared = self._spare.make_now(self._sizes.segment_bytes_first)
-            path = f"{self._directory}/{segment_name(prepared.sequence)}"
-            self._next_segment = prepared
-            file = self._disk.open(path)
         except OSError as error:
-            self._pause_or_fail(error)
+            self._pause_or_fail(error, is_read=isinstance(error, NotOpenedError))
+            return False
+        self._next_segment = prepared
+        try:
+            file = self._disk.open(f"{self._directory}/{segment_name(prepared.sequence)}")
+        except OSError as error:
+            self._pause_or_fail(error, is_read=is_read_error(error))
             return False
         self._next_segment, self._wants_roll, self._file_bytes = None, False, 0
         # With a discard, the in-memory index already lacks entries that the segment still holds.
@@ -514,8 +531,11 @@ class LogWriter:
             self.next_space_check = Micros(monotonic + SPACE_CHECK_MICROS)
             if self.shortage is not None:
                 self._resume()
+                if self.has_failed:
+                    return
             free = self._disk.free_bytes()
-            self.is_full = free < self._sizes.reserve_bytes or self.shortage is not None
+            lacks_resources = self.shortage is not None and self._unreadable_since == NEVER
+            self.is_full = free < self._sizes.reserve_bytes or lacks_resources
             self.is_critical = free < self._sizes.reserve_bytes // 2
             self.is_pressed = free < self._sizes.pressed_bytes
         is_idle = self._syncing is None and not self._queue
@@ -526,7 +546,7 @@ class LogWriter:
         self.deadline = NEVER
         if self._has_keeping_reset and not self.is_full and not self._roll(discards=False):
             self.deadline = Micros(monotonic + IDLE_MARK_MICROS)  # The next segment is not ready.
-        if self._wants_mark and self._allocate(0):
+        if self._wants_mark and not self.has_failed and self._allocate(0):
             self._append(
                 [], 0, flags=MARK, records=0, state=self._appender.state, commit=self._commit
             )

@@ -66,6 +66,8 @@ class PatchStore:
         self.closed = False
         self.repaired_entries = 0
         """Lost entries restored since the log was opened."""
+        self._unread_before: set[Index] = set()
+        """The entries before which a stored patch may be, if a read error has not let it be checked."""
 
     def load(self) -> list[str]:
         """Use the stored patches that fit the log's hash chain. Returns a message for each invalid file."""
@@ -81,20 +83,36 @@ class PatchStore:
         self._list_waiting(stored)
         return problems
 
-    def _load_preceding(self, added: Patch) -> None:
-        """Use the stored patches that could not be proved until `added` filled the entries after them."""
+    def read_again(self) -> None:
+        """Try the stored patches that a read error has kept out of use. No peer may have their entries."""
+        lost = self._lost_entries()
+        for first in sorted(self._unread_before, reverse=True):
+            self._unread_before.remove(first)
+            self._load_preceding(first)
+        self.repaired_entries += lost - self._lost_entries()
+
+    def _load_preceding(self, filled_from: Index) -> None:
+        """Use the stored patches that could not be proved until the entries from `filled_from` on were filled."""
         entries = self._contents.entries
         if self._listed_at_resets != self._contents.resets:
-            self._list_waiting(self._stored())  # A reset may have set patches aside.
-        proved_from = added.first
+            try:
+                self._list_waiting(self._stored())  # A reset may have set patches aside.
+            except OSError:
+                self._unread_before.add(filled_from)
+                return
+        proved_from = filled_from
         overlapping = _overlapping(self._waiting)
         for name, stored in list(self._waiting.items()):
             reaches_hole = stored.first < proved_from <= stored.last + 1
             if reaches_hole and entries.is_lost(Index(proved_from - 1)):
-                del self._waiting[name]
-                with suppress(Corrupted, OSError):  # Its entries are fetched instead.
-                    is_alone = name not in overlapping and stored.last < added.first
+                is_alone = name not in overlapping and stored.last < filled_from
+                try:
                     self._load(name, trusts_index=is_alone)
+                except (Corrupted, OSError) as error:  # Its entries are requested from the peers.
+                    if is_read_error(error):
+                        self._unread_before.add(proved_from)
+                        continue
+                del self._waiting[name]
                 if not entries.is_lost(stored.first):
                     proved_from = stored.first
 
@@ -251,10 +269,16 @@ class PatchStore:
                 done(False)
                 return
             file.close()
-            self._disk.sync_directory(self._directory)
+            try:
+                self._disk.sync_directory(self._directory)
+            except OSError:
+                if name in self._files.patch_names.values():  # Its old positions no longer hold.
+                    self._use(patch, name, header=bytes(vectors[0]))
+                done(False)
+                return
             lost = self._lost_entries()
             self._use(patch, name, header=bytes(vectors[0]))
-            self._load_preceding(patch)
+            self._load_preceding(patch.first)
             self.repaired_entries += lost - self._lost_entries()
             done(True)
 
@@ -265,7 +289,8 @@ class PatchStore:
 
     def _give_up(self, file: File, temporary: str) -> None:
         file.close()
-        self._disk.remove(temporary)
+        with suppress(OSError):  # The next start deletes it.
+            self._disk.remove(temporary)
 
     def _use(self, patch: Patch, name: str, *, header: bytes) -> None:
         """Read from a verified patch that joins the log, and save its index file."""

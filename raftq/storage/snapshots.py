@@ -28,7 +28,7 @@ from typing import Final
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
-from raftq.env import Disk, File
+from raftq.env import Disk, File, NotOpenedError
 from raftq.errors import Corrupted
 from raftq.ids import Index, Micros, Term
 from raftq.limits import FORMAT_VERSION, KIB, MIB
@@ -276,7 +276,10 @@ class SnapshotWriter:
             return
         if error is not None:
             self.problem = str(error)
-            self._failed(error)
+            if isinstance(error, NotOpenedError):
+                self._done()
+            else:
+                self._failed(error)
             return
         self._store.adopt(self._meta, self._position)
         self._done()

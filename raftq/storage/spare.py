@@ -9,7 +9,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import NamedTuple
 
-from raftq.env import Disk
+from raftq.env import Disk, NotOpenedError
 from raftq.storage.segment import segment_name, spare_name
 
 
@@ -103,7 +103,10 @@ class SpareSegment:
         """
         self._sequence += 1
         path = f"{self._directory}/{segment_name(self._sequence)}"
-        self._disk.open(path, create=True).close()
+        try:
+            self._disk.open(path, create=True).close()
+        except OSError as error:
+            raise NotOpenedError(error.errno, error.strerror, path) from error
         self._disk.sync_directory(self._directory)
         self._state = _SpareState.NONE
         return PreparedSegment(self._sequence, segment_bytes)

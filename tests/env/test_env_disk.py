@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from raftq.env import NotOpenedError
 from raftq.env import disk as disk_module
 from raftq.env.aio import AioSync, AioUnavailableError
 from raftq.env.disk import RealDisk
@@ -502,6 +503,23 @@ def test_the_lock_holds_between_processes(disk, tmp_path):
 
 def test_free_bytes(disk):
     assert disk.free_bytes() > 0
+
+
+def fail_with_eio(*_):
+    raise OSError(errno.EIO, "Input/output error")
+
+
+def test_free_space_keeps_its_last_value_through_an_error(disk, monkeypatch):
+    before = disk.free_bytes()
+    monkeypatch.setattr(os, "statvfs", fail_with_eio)
+    assert disk.free_bytes() == before
+
+
+def test_a_directory_that_cannot_be_opened_is_no_failed_sync(disk, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", fail_with_eio)
+        with pytest.raises(NotOpenedError):
+            disk.sync_directory("")
 
 
 def test_many_files_under_stress(disk):

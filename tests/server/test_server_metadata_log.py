@@ -11,6 +11,7 @@ from support.replacing import ask as ask_to_replace
 from support.replacing import wiped
 from support.server_world import CLIENT_PORT, SECOND, World, read_bodies
 from support.small_segments import SMALL
+from support.stopped_cluster import stored_entries
 
 from raftq.client.client import AsyncClient
 from raftq.errors import QueueNotFound
@@ -258,6 +259,33 @@ def test_a_truncated_replica_is_repaired(world, lost):
     world.until(lambda: replica.log.condition is Condition.DAMAGED)
     world.until(lambda: replica.log.condition is Condition.OK and world.digests_agree(0), 30)
     assert world.nodes[victim].metadata.group_of(1, 0) == 1
+
+
+@pytest.mark.parametrize("snapshots", ["has none", "has one"])
+def test_an_idle_follower_gets_past_a_hole_that_its_peers_have_truncated(
+    world, snapshots, monkeypatch
+):
+    victim = next(name for name in world.names if name != world.leader(0))
+    replica, machine = world.group(victim, 0), world.machines[victim]
+    log = replica.log
+    with monkeypatch.context() as patch:
+        patch.setattr(replica.snapshotter, "_begin", lambda *_: None)  # As on a full disk.
+        world.churn(15)
+    if snapshots == "has one":
+        machine.process.call(replica.snapshotter.take_now)
+        world.run(0.5)
+    assert world.base(victim) < 10 < world.base(world.leader(0))
+    stored = stored_entries(machine.disk, "group-0")
+    path, position, entry = next(each for each in stored if each[2].index == 10)
+    machine.disk.flip_bit(path, position + entry.size - 1)
+    machine.process.call(log.record_damage, 10, 10, "a flipped bit")
+    assert log.holes
+    world.until(lambda: log.condition is Condition.OK and not replica.raft.log.damaged)
+    world.kill(victim)
+    world.start(victim)
+    assert world.group(victim, 0).log.condition is Condition.OK
+    world.churn(15)
+    world.until(lambda: world.digests_agree(0))
 
 
 def test_a_cluster_is_recovered_from_a_truncated_log(world, tmp_path):

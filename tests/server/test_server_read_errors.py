@@ -7,12 +7,14 @@ from dataclasses import replace
 import pytest
 from support.kept_files import EVENTS, TUNING, age, check_all_is_there, find, kept_paths
 from support.lost_majority import Offline
+from support.replacing import ask, wiped
 from support.server_world import NAMES, SECOND, World
 
 from raftq.errors import RaftqError
 from raftq.host.repair import rereader
 from raftq.server.replicas import opening, recover
 from raftq.sim.environment.disk import SimDisk, SimFile
+from raftq.storage import log_writer
 from raftq.storage.group_log import Condition
 from raftq.storage.snapshots import SnapshotWriter
 
@@ -24,7 +26,7 @@ PLAIN = replace(TUNING, live_batches=10_000)
 
 @pytest.fixture(autouse=True)
 def short_wait_before_exit(monkeypatch):
-    for module in rereader, opening:
+    for module in rereader, opening, log_writer:
         monkeypatch.setattr(module, "UNREADABLE_EXIT_MICROS", EXIT_SECONDS * SECOND)
 
 
@@ -167,6 +169,20 @@ def test_a_lasting_error_without_a_copy_stops_the_node(names):
         world.until(lambda: world.failures)
         assert "Input/output error" in str(world.failures[0])
         assert "check the disk" in str(world.failures[0])
+
+
+def test_a_node_stops_only_once_its_next_segment_has_long_failed_to_open(monkeypatch):
+    def refuse(*_, **__):
+        raise OSError(errno.EIO, "Input/output error")
+
+    with with_orders("n1") as world:
+        [log] = logs(world)
+        log.roll_soon()
+        monkeypatch.setattr(SimDisk, "open", refuse)
+        world.connect("n1").ask_publish({"id": 1}, [b"waits"])
+        world.run(EXIT_SECONDS - 1)
+        assert (world.failures, log.shortage, log.is_full) == ([], "Input/output error", False)
+        world.until(lambda: world.failures, 2)
 
 
 def test_nodes_wait_for_a_peer_that_is_down_and_repair_from_it(bad_sectors):
@@ -428,6 +444,32 @@ def test_a_lasting_error_at_the_start_is_repaired_from_the_peers(bad_sectors, or
         assert (world.group("n1", 1).replica != replica) == is_replaced
         assert any("forgot" in path for path in disk.paths()) == is_replaced
         world.until(lambda: world.digests_agree(1))
+
+
+@pytest.mark.parametrize("name", ["n1", "n3"], ids=["coordinator", "member"])
+def test_an_error_while_a_cluster_forms_passes(name, caplog):
+    with World(groups=1, start=False) as world:
+        disk = world.machines[name].disk
+        disk.unreadable.add("group-0/")
+        world.start()
+        world.run(3)
+        assert not world.failures
+        assert len(caplog.records) < 100
+        disk.unreadable.clear()
+        wait_until_healthy(world)
+
+
+def test_an_error_while_a_replacement_is_adopted_passes():
+    with World(groups=1) as world:
+        wait_until_healthy(world)
+        wiped(world, "n3")
+        disk = world.machines["n3"].disk
+        disk.unreadable.add("group-0/")
+        ask(world, "n3")
+        world.run(3)
+        assert not world.failures
+        disk.unreadable.clear()
+        wait_until_healthy(world)
 
 
 # --- Snapshots ----------------------------------------------------------------------------------

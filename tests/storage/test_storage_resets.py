@@ -137,7 +137,8 @@ def test_a_second_snapshot_keeps_what_the_first_has_fetched(peer):
     check_offsets(world, 0, 100)
 
 
-def test_stored_patches_are_used_as_soon_as_the_entries_after_them_are_back(peer):
+@pytest.mark.parametrize("has_read_error", [False, True])
+def test_stored_patches_are_used_as_soon_as_the_entries_after_them_are_back(peer, has_read_error):
     world = follower(30)
     install(world, peer, 100)
     fetch(world, peer, 30, 100)
@@ -145,7 +146,14 @@ def test_stored_patches_are_used_as_soon_as_the_entries_after_them_are_back(peer
     world.disk.lose_file(newest)
     restart(world)
     assert world.log.holes == [(30, 100)]
+    if has_read_error:
+        world.disk.unreadable = {path for path in world.disk.paths() if "patch-" in path}
     fetch(world, peer, 90, 100)
+    if has_read_error:
+        world.log.patches.read_again()
+        assert world.log.holes == [(30, 89)]
+        world.disk.unreadable.clear()
+        world.log.patches.read_again()
     assert world.log.holes == []
     check_offsets(world, 0, 100)
 

@@ -25,9 +25,11 @@ from raftq.host.repair.kept import KeptFetcher
 from raftq.host.repair.rereader import Rereader
 from raftq.host.repair.scrubber import Scrubber
 from raftq.host.repair.serve import RepairServer
+from raftq.host.snapshots.self_contained import pass_hole
 from raftq.host.view import ReplicaView
 from raftq.ids import GroupId, Index, Micros
 from raftq.limits import SECOND, UNREADABLE_EXIT_MICROS
+from raftq.machine import SelfContained
 from raftq.raft import Message, Role
 from raftq.raft.messages import Append
 from raftq.storage.snapshots import SnapshotWriter
@@ -51,12 +53,14 @@ class RepairCoordinator:
         restore: Callable[[], None],
         replace_core: Callable[[], None],
         snapshot_soon: Callable[[], None],
+        snapshot_now: Callable[[], None],
         finish_snapshot: Callable[[SnapshotWriter], None],
     ) -> None:
         self._send_to = send
         self._restore = restore
         self._replace_core = replace_core
         self._snapshot_soon = snapshot_soon
+        self._snapshot_now = snapshot_now
         self.fetcher = RepairFetcher(
             group,
             self,
@@ -193,6 +197,10 @@ class RepairCoordinator:
         # The bound is the index up to which the snapshots allow compaction.
         if any(hole.last > log.compaction.bound for hole in applied_holes):
             self._snapshot_soon()
+        machine = self._group.machine
+        is_self_contained = isinstance(machine, SelfContained) and machine.is_self_contained
+        if applied_holes and is_self_contained and self.has_state:
+            pass_hole(self._group, applied_holes[-1], self._snapshot_now)
 
     def _renew_core(self, now: Micros) -> None:
         group = self._group

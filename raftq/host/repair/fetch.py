@@ -184,6 +184,7 @@ class RepairFetcher:
             # No request has timed out, so a pause or a write has ended, and a new round begins.
             self._lacking.clear()
             self._stuck.clear()
+            self._group.log.patches.read_again()
         self._advance(now)
 
     @property

@@ -113,7 +113,7 @@ class RepairServer:
         That peer gets past them by taking a snapshot, which it does at its next applied entry.
         In an idle group none would come, and it would stay damaged.
 
-        The metadata group has no tick. Its replicas truncate at the same points (`snapshots/self_contained.py`).
+        The metadata group has no tick. Its replicas need no entry for that (`snapshots/self_contained.py`).
         """
         group = self._group
         if not group.leading or not isinstance(group.machine, Retaining):

@@ -98,6 +98,9 @@ class ReplicaStore:
         """Replicas that were created in the background, and have not run yet."""
         self.is_busy = False
         """Whether work is running in the background."""
+        self._new_metadata_log: GroupLog | None = None
+        """Group 0's log, from its creation until the node is active."""
+        context.events.closing.listen(self._close_new_metadata_log)
 
     @property
     def is_rejoining(self) -> bool:
@@ -188,10 +191,21 @@ class ReplicaStore:
         """Create group 0's directory before this node becomes active, unless it is complete.
 
         An initial member's replica starts with the voters; an adopted node's starts with none.
+        The log is opened here too, because after a read error an inactive node can simply try again.
+
+        Raises: OSError.
         """
         if not self.exists(METADATA_GROUP):
             voters = () if identity.replica else tuple(identity.metadata_replicas())
             self._create_log(METADATA_GROUP, Membership(voters))
+        self._close_new_metadata_log()
+        self._new_metadata_log = self._open(METADATA_GROUP)
+
+    def _close_new_metadata_log(self) -> None:
+        if self._new_metadata_log is not None:
+            with suppress(OSError):
+                self._new_metadata_log.close()
+            self._new_metadata_log = None
 
     def open_metadata(self, identity: Identity) -> None:
         """Run group 0's replica. Raises: ClusterMismatch if its directory is gone."""
@@ -207,12 +221,13 @@ class ReplicaStore:
         replica = identity.metadata_replica()
         nodes = identity.metadata_replicas()
         # A starting node's disk has repeated any failed read for a while already.
-        log = open_guarded(
+        log = self._new_metadata_log or open_guarded(
             self._context.environment.disk,
             partial(self._recover_log, METADATA_GROUP),
             is_tolerant=True,
             has_peers=len(nodes) > 1,
         )
+        self._new_metadata_log = None
         self._run(METADATA_GROUP, replica, nodes, machine, log)
 
     # --- Queue groups -------------------------------------------------------------------------
