@@ -14,6 +14,11 @@ _TRY_BYTES: Final = 32 * 1024
 """A try costs about as much time as hashing this much, besides the record itself."""
 
 
+def searched_bytes(cost_bytes: int) -> int:
+    """How many bytes `correct_bit` searches at most, if each try hashes `cost_bytes`."""
+    return _SEARCH_BYTES // (8 * (cost_bytes + _TRY_BYTES))
+
+
 def correct_bit(
     data: bytearray, positions: range, is_valid: Callable[[], bool], *, cost_bytes: int
 ) -> bool:
@@ -21,8 +26,7 @@ def correct_bit(
 
     `cost_bytes` is what one call of `is_valid` hashes. In a large record, only the first positions are tried.
     """
-    affordable = _SEARCH_BYTES // (8 * (cost_bytes + _TRY_BYTES))
-    for position in positions[:affordable]:
+    for position in positions[: searched_bytes(cost_bytes)]:
         original = data[position]
         for bit in range(8):
             data[position] = original ^ (1 << bit)

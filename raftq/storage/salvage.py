@@ -29,6 +29,7 @@ from raftq.raft.membership import Membership
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage import small_file
 from raftq.storage.entry_copies import ChosenCopies, EntryCopy
+from raftq.storage.entry_flips import has_only_damaged_bodies
 from raftq.storage.entry_search import EntrySearch
 from raftq.storage.offline import OfflineFile
 from raftq.storage.reader import read_replica
@@ -88,6 +89,8 @@ class SalvagedLog:
         snapshots = [start, *self._verified_snapshots()]
         self.snapshot = snapshots[-1]
         """Its index is 0 if the state machine starts empty."""
+        self._computed_slices: list[bytes] | None = None
+        """The snapshot's contents, if it is from `continue_after` and has no file."""
         self._search = search = EntrySearch(
             self.names,
             self.open_file,
@@ -107,7 +110,7 @@ class SalvagedLog:
         self.base = self._unbroken_from()
         """The entry before the unbroken log."""
         self.term = max(stored.term, search.term, self.last.term)
-        last_committed = max(search.committed)
+        self._last_committed = last_committed = max(search.committed)
         self.commit_index = min(last_committed, self.last.index)
         self.known_index = max(
             stored.last_index, last_committed, max(self.confirmed, default=Index(0))
@@ -142,8 +145,39 @@ class SalvagedLog:
         """The chain hash of `base`, or of an entry of the unbroken log."""
         return self.base.chain if index == self.base.index else self.confirmed[index].chain
 
+    def next_with_damaged_bodies(self) -> Entry | None:
+        """The entry after `last`, if only message bodies are damaged in it. Raises: Corrupted, OSError."""
+        copy = self.confirmed.get(Index(self.last.index + 1))
+        # An entry that is not known to be committed may be a torn write, whose damage can be anywhere.
+        if copy is None or not copy.is_own or copy.index > self._last_committed:
+            return None
+        with closing(self._search):
+            entry = self._search.read(copy)
+        return entry if has_only_damaged_bodies(entry) else None
+
+    def continue_after(self, entry: Entry, slices: Iterable[bytes]) -> None:
+        """Make the state after a damaged entry the snapshot, so that the entry is needed only for its bodies."""
+        earlier = [each for index, each in self.memberships() if index <= entry.index]
+        self.snapshot = SnapshotMeta(
+            entry.index, entry.term, entry.chain, entry.log_time, membership=earlier[-1]
+        )
+        self._computed_slices = list(slices)
+        self.base = self.snapshot
+        self.last = self._last_replayable()
+        self.commit_index = min(self._last_committed, self.last.index)
+
+    def snapshot_bytes(self) -> int:
+        """The snapshot's size. Raises: OSError."""
+        if self._computed_slices is not None:
+            return sum(map(len, self._computed_slices))
+        with closing(self.open_file(snapshot_name(self.snapshot.index))) as file:
+            return file.size()
+
     def snapshot_slices(self) -> Iterator[bytes]:
         """Read the snapshot's slices. Raises: Corrupted, OSError."""
+        if self._computed_slices is not None:
+            yield from self._computed_slices
+            return
         with closing(self.open_file(snapshot_name(self.snapshot.index))) as file:
             _, position = read_header(file, self._incarnation)
             yield from body_slices(file, position)

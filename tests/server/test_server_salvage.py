@@ -115,6 +115,63 @@ def test_a_gap_after_the_snapshot_ends_the_log():
         expect_orders(world, ORDERS[:90])
 
 
+LARGE = [b"large %d" % number + b"." * 400_000 for number in range(2)]
+
+
+@cache
+def with_large_messages():
+    async def send(client):
+        await client.create_queue("orders")
+        for number, body in enumerate(LARGE):
+            await client.send("orders", ORDERS[number])
+            await client.send("orders", body, key=b"its key", headers={"kind": "its header"})
+        await client.ack(await client.receive("orders", max_messages=1, wait=5))
+        await client.send("orders", ORDERS[2])
+
+    return StoppedCluster(("n1",), send, tuning=Tuning())
+
+
+def test_flipped_bits_in_large_bodies_after_the_snapshot_cost_only_their_messages():
+    with with_large_messages().copy() as world:
+        disk = world.machines["n1"].disk
+        for body in LARGE:
+            disk.flip_bit(*find_body(disk, body))
+        with pytest.raises(InvalidArgument, match="--accept-loss"):
+            force(world, "n1")
+        _, report = force(world, "n1", accepts_loss=True)
+        assert offsets(report.losses.ranges) == [(1, 2), (3, 4)]
+        assert not report.losses.dropped_entries
+        assert [each.problems for each in Offline(world, "n1").holdings()] == [(), ()]
+        world.start()
+        expect_orders(world, ORDERS[1:3])
+
+
+BESIDE_THE_BODY = pytest.mark.parametrize(
+    "distance", [-8, len(LARGE[0]) + len(b"its key")], ids=["columns", "headers"]
+)
+
+
+@BESIDE_THE_BODY
+def test_a_flipped_bit_beside_a_large_body_is_corrected(distance):
+    with with_large_messages().copy() as world:
+        disk = world.machines["n1"].disk
+        path, position = find_body(disk, LARGE[0])
+        disk.flip_bit(path, position + distance)
+        force(world, "n1")
+        world.start()
+        expect_orders(world, [LARGE[0], ORDERS[1], LARGE[1], ORDERS[2]])
+
+
+@BESIDE_THE_BODY
+def test_more_damage_beside_a_large_body_is_a_gap(distance):
+    with with_large_messages().copy() as world:
+        disk = world.machines["n1"].disk
+        path, position = find_body(disk, LARGE[0])
+        disk.zero(path, position + distance, position + distance + 8)
+        _, report = force(world, "n1", accepts_loss=True)
+        assert offsets(report.losses.dropped) == [(1, 5)]
+
+
 def test_a_gap_in_finished_messages_needs_no_consent():
     async def finish_some(client):
         await client.ack(await client.receive("orders", max_messages=10, wait=5))

@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from typing import Final
 
 from raftq import batch, levels
+from raftq.env import Disk
 from raftq.errors import RaftqError
 from raftq.host.history import complement
 from raftq.ids import Micros, Offset, Partition, QueueId
@@ -39,6 +40,20 @@ def replayed(log: SalvagedLog, machine: AnyMachine) -> Replay[AnyMachine]:
     for _, entry in log.entries(log.snapshot.index, log.last.index):
         replay.apply(entry)
     return replay
+
+
+def salvage_log(disk: Disk, directory: str, *, incarnation: int) -> SalvagedLog:
+    """Salvage a log, past the entries in which only message bodies are damaged. Raises: OSError.
+
+    Such an entry changes the state as it did before. Taking it for a gap would drop all later ones.
+    """
+    log = SalvagedLog(disk, directory, incarnation=incarnation)
+    with suppress(RaftqError):  # The log then ends before that entry.
+        while (entry := log.next_with_damaged_bodies()) is not None:
+            replay = replayed(log, QueueMachine())
+            replay.apply(entry)
+            log.continue_after(entry, replay.machine.snapshot())
+    return log
 
 
 class SalvagedBodies:

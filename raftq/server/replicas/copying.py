@@ -44,8 +44,7 @@ def copy_bytes(log: SalvagedLog, bodies: SalvagedBodies | None) -> int:
         if log.base.index < index <= log.last.index
     )
     if log.snapshot.index:
-        with closing(log.open_file(snapshot_name(log.snapshot.index))) as file:
-            size += file.size()
+        size += log.snapshot_bytes()
     if bodies is not None:
         size += sum(file.size for file in bodies.kept_files)
     return size + size // 20  # For headers, index files and partly used blocks.

@@ -19,7 +19,7 @@ from raftq.limits import KIB, MIB
 from raftq.metadata import MetadataMachine
 from raftq.raft import Membership
 from raftq.server.replicas import manifest
-from raftq.server.replicas.bodies import SalvagedBodies, replayed
+from raftq.server.replicas.bodies import SalvagedBodies, replayed, salvage_log
 from raftq.server.replicas.copying import copy_bytes
 from raftq.server.replicas.losses import LostMessages, by_partition
 from raftq.server.replicas.manifest import ManifestEntry
@@ -180,13 +180,13 @@ class Inspection:
 
     def moved_aside(self, group: GroupId, directory: str) -> ReplicaReport:
         """Inspect a directory that was moved aside. Raises: OSError."""
-        log = SalvagedLog(self._disk, directory, incarnation=manifest.incarnation_in(directory))
+        log = salvage_log(self._disk, directory, incarnation=manifest.incarnation_in(directory))
         return self._report(group, NOBODY, log)
 
     def _log(self, group: GroupId) -> SalvagedLog:
         own = self._entries.get(group, manifest.NOTHING).incarnation
         incarnation = own or self._identity.incarnation
-        return SalvagedLog(self._disk, group_directory(group), incarnation=incarnation)
+        return salvage_log(self._disk, group_directory(group), incarnation=incarnation)
 
     def _report(self, group: GroupId, replica: ReplicaId, log: SalvagedLog) -> ReplicaReport:
         stored = log.stored

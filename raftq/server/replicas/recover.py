@@ -82,7 +82,7 @@ from raftq.raft import membership as memberships
 from raftq.raft.entry import COMMANDS, MEMBERSHIP, Command, Entry
 from raftq.server.replicas import copying, manifest, rejoin
 from raftq.server.replicas.appending import append_entry, in_entries
-from raftq.server.replicas.bodies import replayed
+from raftq.server.replicas.bodies import replayed, salvage_log
 from raftq.server.replicas.inspection import (
     Inspection,
     ReplicaReport,
@@ -437,7 +437,7 @@ class _ReplicaRebuild:
         row = self._row
         if row.source:
             incarnation = manifest.incarnation_in(row.source)
-        log = SalvagedLog(self._disk, row.source or self._directory, incarnation=incarnation)
+        log = salvage_log(self._disk, row.source or self._directory, incarnation=incarnation)
         salvaged = SalvagedReplica(row.group, log)
         # A read error looks like damage, and must not cost data for good.
         # A sound log may be shorter, because a power cut has taken entries that were never synced.
