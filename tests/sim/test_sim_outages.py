@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from raftq.sim.checks.partition_model import PartitionModel
 from raftq.sim.checks.redundancy import INSTALLS
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.faults.plan import ROLLING_LOSS
@@ -103,7 +104,12 @@ def test_a_copy_that_is_not_synced_does_not_count():
     assert NO_MAJORITY in after_backlog(act)
 
 
-def test_corruption_may_hit_every_copy_but_the_last():
+@pytest.mark.parametrize("is_certainly_needed", [True, False])
+def test_corruption_may_hit_every_copy_but_the_last(is_certainly_needed, monkeypatch):
+    monkeypatch.setattr(PartitionModel, "is_certainly_needed", lambda *_: is_certainly_needed)
+    if not is_certainly_needed:  # As for a kept file, whose messages are in no entry.
+        monkeypatch.setattr("raftq.sim.checks.last_copy._have_entries", lambda *_: True)
+
     def flip_message(disk, _choose):
         path = next(path for path in segments(disk) if b"message 2" in disk.contents(path))
         disk.flip_bit(path, disk.contents(path).index(b"message 2"))

@@ -38,8 +38,8 @@ def _can_repair(redundancy: Redundancy, group: GroupId, disks: Iterable[SimDisk]
         return False
     if not _have_entries(list(logs.values()), redundancy.truncated.get(group), committed):
         return False
-    for where in redundancy.partitions_of(group):
-        lacking = redundancy.needed(where)
+    for where, messages in redundancy.indispensable(group):
+        lacking = messages
         for image in voters:
             lacking = {offset: lacking[offset] for offset in image.lacking(where, lacking)}
         if lacking:

@@ -26,7 +26,8 @@ from raftq.batch import IMPORTED, PUBLISH, read_stamp
 from raftq.env import Clock
 from raftq.errors import RaftqError
 from raftq.host.identity import group_directory
-from raftq.ids import GroupId, Index, QueueId, ReplicaId
+from raftq.ids import GroupId, Index, Offset, QueueId, ReplicaId
+from raftq.machine import Retaining
 from raftq.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.raft import Entry, Membership
 from raftq.raft.entry import commands
@@ -72,6 +73,8 @@ class Redundancy:
         """The newest committed configuration of each group."""
         self.truncated: dict[GroupId, Index] = {}
         """The entry up to which each queue group has decided to give up its log."""
+        self.machines: dict[GroupId, Retaining] = {}
+        """The most advanced state machine of each queue group. It only limits the faults, and excuses no loss."""
         self.delay_micros = COMPACTION_DELAY_MICROS
         self.next_check = NEVER
         """When `check` has something to do."""
@@ -80,6 +83,7 @@ class Redundancy:
         self._partitions = partitions
         self._messages: dict[PartitionKey, dict[int, AcknowledgedBatch]] = {}
         """The acknowledged messages, until they are found to be needed no more."""
+        self._all_messages: dict[PartitionKey, dict[int, AcknowledgedBatch]] = {}
         self._homes: dict[PartitionKey, GroupId] = {}
         """The group in which each partition was last in service."""
         self._unchecked: dict[tuple[str, GroupId], _Change] = {}
@@ -161,8 +165,9 @@ class Redundancy:
             if not stamp.flags & IMPORTED:
                 batch = AcknowledgedBatch(group, entry.index, stamp.base_offset, bytes(body))
                 offsets = range(stamp.base_offset, stamp.base_offset + stamp.count)
-                messages = self._messages.setdefault((stamp.queue, stamp.partition), {})
-                messages.update(dict.fromkeys(offsets, batch))
+                for by_partition in self._messages, self._all_messages:
+                    messages = by_partition.setdefault((stamp.queue, stamp.partition), {})
+                    messages.update(dict.fromkeys(offsets, batch))
         for where in self._models[group].partitions:
             if self._homes.setdefault(where, group) != group:
                 self._homes[where] = group
@@ -187,6 +192,22 @@ class Redundancy:
             for offset in list(filterfalse(model.is_certainly_needed, messages)):
                 del messages[offset]
         return messages
+
+    def indispensable(self, group: GroupId) -> Iterator[tuple[PartitionKey, Messages]]:
+        """The messages without which no replica of the group may lead, by partition.
+
+        They include those that the model is unsure of, such as messages that may have expired.
+        """
+        for where, messages in self._all_messages.items():
+            if self._homes[where] != group:
+                continue
+            first_needed = partial(self.machines[group].first_needed, *where)
+            unfinished = {
+                offset: batch
+                for offset, batch in messages.items()
+                if first_needed(Offset(offset), Offset(offset + 1)) is not None
+            }
+            yield where, {**unfinished, **self.needed(where)}
 
     # --- The check -----------------------------------------------------------------------------
 

@@ -170,6 +170,7 @@ class ReplicaMonitor:
             return
         assert isinstance(group.machine, QueueMachine)
         self.redundancy.truncated[group.group] = group.machine.released[0]
+        self.redundancy.machines[group.group] = group.machine
         if self.has_queue_models:
             self._check_entry(group, entry, replies)
         for note_commit in self.on_commit if entry.kind == COMMANDS else ():
