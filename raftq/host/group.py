@@ -509,6 +509,8 @@ class Group:
         notify = self.raft.link_up if is_up else self.raft.link_lost
         for replica in self._peers_on(node):
             notify(replica)
+            if is_up:
+                self.maintenance.repair.peer_connected()
             self.wake_for_maintenance()
 
     def delays_changed(self) -> None:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from support.kept_files import EVENTS, LOSSES, TUNING, age, check_all_is_there, find
-from support.server_world import NAMES, World, read_bodies
+from support.server_world import NAMES, SECOND, World, read_bodies
 
 from raftq.errors import StorageFull
 from raftq.storage.kept.format import PlacementKey
@@ -50,6 +50,33 @@ def test_a_replica_fetches_what_it_lost_while_stopped(world, loss):
     LOSSES[loss](world.machines["n1"].disk)
     world.start("n1")
     check_as_leader(world, "n1")
+
+
+def test_a_repair_without_a_leader_resumes_as_soon_as_a_peer_returns(world):
+    for name in world.names:
+        world.kill(name)
+    LOSSES["all"](world.machines["n1"].disk)
+    world.start("n1")
+    world.run(10)
+    group, clock = world.group("n1", 1), world.machines["n1"].clock
+    kept, fetcher = group.log.kept, group.maintenance.repair._kept_fetcher
+    world.until(lambda: fetcher.deadline > clock.monotonic() + 4 * SECOND)
+    assert not kept.is_complete
+    world.start("n2")
+    world.until(lambda: "n2" in world.nodes["n1"].host.links.up())
+    world.until(lambda: kept.is_complete, 1)
+
+
+def test_a_repair_does_not_wait_for_a_replica_that_its_node_has_replaced(world):
+    name, peer = (each for each in world.names if each != world.leader(1))
+    group, machine = world.group(name, 1), world.machines[name]
+    group.nodes[min(group.nodes) - 1] = peer
+    LOSSES["file"](machine.disk)
+    for file in group.log.kept.files.files.values():
+        for damage in filter(None, map(group.log.kept.files.verify, file.pieces)):
+            machine.process.call(group.log.kept.lose, damage)
+    assert not group.log.kept.is_complete
+    world.until(lambda: group.log.kept.is_complete, 0.8)
 
 
 def test_a_replaced_replica_fetches_them(world):

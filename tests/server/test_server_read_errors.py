@@ -194,10 +194,7 @@ def test_nodes_wait_for_a_peer_that_is_down_and_repair_from_it(bad_sectors):
         assert all(log.holes for log in logs(world))
         assert not world.failures
         world.start("n3")
-        world.run(1)
-        for name in "n1", "n2":  # Their pauses have grown beyond this test's short limit.
-            world.group(name, 1).maintenance.repair.fetcher.deadline = 0
-        wait_until_healthy(world)
+        wait_until_healthy(world, 3)
         world.kill("n3")
         world.carry_out(check_orders)
 

@@ -27,7 +27,7 @@ from raftq.host.repair.scrubber import Scrubber
 from raftq.host.repair.serve import RepairServer
 from raftq.host.snapshots.self_contained import pass_hole
 from raftq.host.view import ReplicaView
-from raftq.ids import GroupId, Index, Micros
+from raftq.ids import NOBODY, GroupId, Index, Micros
 from raftq.limits import SECOND, UNREADABLE_EXIT_MICROS
 from raftq.machine import SelfContained
 from raftq.raft import Message, Role
@@ -99,6 +99,12 @@ class RepairCoordinator:
             else:
                 self.fetcher.step(message)
             self._group.wake_for_maintenance()
+
+    def peer_connected(self) -> None:
+        """End the repair's backoff if the group has no leader. It may be waiting for this peer's copy."""
+        if self._group.raft.leader == NOBODY:
+            self.fetcher.end_backoff()
+            self._kept_fetcher.end_backoff()
 
     def should_drop(self, message: Message) -> bool:
         """Whether to drop a message. A stale core gets no appends, which the leader sends again later.

@@ -158,6 +158,12 @@ class RepairFetcher:
         self._advance_if_due(now)
         return self.is_open
 
+    def end_backoff(self) -> None:
+        """Begin the next round at once, and pause only briefly after it."""
+        self._pauses = _BACKOFF_MICROS.pauses()
+        if self._has_begun and self._awaited_peer is None:
+            self.deadline = max(self._clock.monotonic(), self.begins_at)
+
     def _advance_if_due(self, now: Micros) -> None:
         if not self._has_begun:
             self._has_begun = True
@@ -557,9 +563,17 @@ class RepairFetcher:
         self._write_ended(is_usable)
 
 
+def _is_replaced(group: ReplicaView, peer: ReplicaId) -> bool:
+    """Whether the peer's node has a newer replica. That node is connected, but will not respond for this one."""
+    node = group.nodes.get(peer)
+    return any(other > peer for other, name in group.nodes.items() if name == node)
+
+
 def may_be_in_flight(group: ReplicaView, peer: ReplicaId, waited: int) -> bool:
     """Whether a response may still be crossing a slow link. A retry would only delay it."""
     if (node := group.nodes.get(peer)) is None:
+        return False
+    if _is_replaced(group, peer):
         return False
     link = group.delays.link(node)
     # A link's rate is 0 unless the peer's heartbeats are stuck behind other data. `unanswered` is the

@@ -83,6 +83,7 @@ class KeptFetcher:
         self._steps: Iterator[int] | None = None
         self._now = Micros(0)
         self.deadline = NEVER
+        self._pauses = _BACKOFF_MICROS.pauses()
         self._request: BatchesRequest | None = None
         """The latest request."""
         self._response: BatchesResponse | None = None
@@ -114,6 +115,12 @@ class KeptFetcher:
         self._response = response
         self.deadline = Micros(0)
 
+    def end_backoff(self) -> None:
+        """Begin the next pass at once, and pause only briefly after it."""
+        self._pauses = _BACKOFF_MICROS.pauses()
+        if self._steps is not None:
+            self.deadline = Micros(0)
+
     def _sleep(self, micros: int) -> Iterator[int]:
         self.deadline = Micros(self._now + micros)
         yield 0
@@ -124,14 +131,14 @@ class KeptFetcher:
         if log.damage:
             _log.error("fetching kept messages", group=group.group, found=log.damage[-1])
         began_at = self._now
-        pauses = _BACKOFF_MICROS.pauses()
+        self._pauses = _BACKOFF_MICROS.pauses()
         while not log.kept.is_complete:
             if not self._is_log_ready(machine):
                 yield from self._sleep(_POLL_MICROS)
                 continue
             yield from self._pass(machine, began_at)
             if not log.kept.is_complete:
-                yield from self._sleep(next(pauses))
+                yield from self._sleep(next(self._pauses))
         self.lacks = ""
         _log.info("kept messages are complete", group=group.group, replica=group.replica)
 
