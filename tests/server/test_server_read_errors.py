@@ -185,6 +185,17 @@ def test_a_node_stops_only_once_its_next_segment_has_long_failed_to_open(monkeyp
         world.until(lambda: world.failures, 2)
 
 
+def test_a_node_that_cannot_list_its_directory_still_reports_its_status(monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    with World("n1", groups=1) as world:
+        world.leader(1)
+        monkeypatch.setattr(SimDisk, "names", refuse)
+        [warning] = world.connect("n1").control(do="status")["warnings"]
+        assert "cannot be listed" in warning
+
+
 def test_nodes_wait_for_a_peer_that_is_down_and_repair_from_it(bad_sectors):
     with with_orders() as world:
         world.kill("n3")

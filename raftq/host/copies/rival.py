@@ -102,9 +102,13 @@ def waiting_text(name: str) -> str:
 
 def warnings(disk: Disk, name: str) -> list[str]:
     """Return a warning for each subdirectory that may hold the only copy of acknowledged messages."""
+    try:
+        names = disk.names("")
+    except OSError as error:  # A node whose status fails is taken for down.
+        return [f"the data directory of node {name!r} cannot be listed: {error}"]
     return [
         f"the subdirectory {each} of node {name!r} holds messages that it acknowledged as a cluster "
         "of its own; copy them to this cluster with `raftq replay`, then move it out of --data"
-        for each in disk.names("")
+        for each in names
         if each.startswith(_WITH_QUEUES)
     ]

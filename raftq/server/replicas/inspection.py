@@ -133,7 +133,7 @@ def loses_users(disk: Disk, log: SalvagedLog, identity: Identity) -> bool:
 def stored_copies(disk: Disk, group: GroupId, *, aside_only: bool) -> Iterator[tuple[str, Index]]:
     """Name and last index of each directory of the group, those moved aside included."""
     own = group_directory(group)
-    names = [name for name in manifest.moved_aside(disk) if name.startswith(f"{own}.")]
+    names = [name for name in manifest.list_moved_aside(disk) if name.startswith(f"{own}.")]
     for name in names if aside_only or not disk.names(own) else [own, *names]:
         yield name, read_replica(disk.names(name), partial(_open_in, disk, name)).last_index
 

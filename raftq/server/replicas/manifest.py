@@ -98,7 +98,15 @@ def move_aside(disk: Disk, group: GroupId, incarnation: int) -> None:
 
 
 def moved_aside(disk: Disk) -> list[str]:
-    """The directories that were moved aside, which the operator may keep or delete."""
+    """Like `list_moved_aside`, but empty after a read error, which must not fail a node's status or metrics."""
+    try:
+        return list_moved_aside(disk)
+    except OSError:
+        return []
+
+
+def list_moved_aside(disk: Disk) -> list[str]:
+    """The directories that were moved aside, which the operator may keep or delete. Raises: OSError."""
     return [name for name in disk.names("") if name.startswith("group-") and _ASIDE in name]
 
 

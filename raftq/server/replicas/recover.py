@@ -151,7 +151,9 @@ def examine(environment: Environment) -> tuple[Identity | None, list[ReplicaRepo
 def examine_aside(environment: Environment, group: GroupId, name: str) -> ReplicaReport:
     """Inspect a directory that was moved aside. Raises: InvalidArgument, OSError."""
     prefix = f"{group_directory(group)}."
-    names = [each for each in manifest.moved_aside(environment.disk) if each.startswith(prefix)]
+    names = [
+        each for each in manifest.list_moved_aside(environment.disk) if each.startswith(prefix)
+    ]
     if name not in names:
         raise InvalidArgument(
             f"{name!r} is not a directory of group {group} that was moved aside here; there is "
