@@ -152,33 +152,38 @@ class Receiver(Generic[AnyMessage]):
         clock = self._router.outside.clock
         until = clock.monotonic() + int(wait * SECOND_US)
         is_first = True
-        while True:
-            found = await self.take(
-                max_messages,
-                seconds=seconds,
-                visibility_us=visibility_us,
-                max_bytes=max_bytes,
-                one_group=one_group,
-                existing=not is_first,
-            )
-            is_first = False
-            left = until - clock.monotonic()
-            if found or left <= 0:
-                return found
-            if not await self._waiting_calls.acquire(left / SECOND_US):
-                continue
-            try:
+        has_place = False
+        try:
+            while True:
+                found = await self.take(
+                    max_messages,
+                    seconds=seconds,
+                    visibility_us=visibility_us,
+                    max_bytes=max_bytes,
+                    one_group=one_group,
+                    existing=not is_first,
+                )
+                is_first = False
+                left = until - clock.monotonic()
+                if found or left <= 0:
+                    return found
+                if not has_place:
+                    must_queue = self._waiting_calls.is_full
+                    has_place = await self._waiting_calls.acquire(left / SECOND_US)
+                    if must_queue:
+                        continue  # Messages may have arrived meanwhile.
                 found = await self._wait(
-                    max(until - clock.monotonic(), 1) / SECOND_US,
+                    left / SECOND_US,
                     max_messages=max_messages,
                     max_bytes=max_bytes,
                     seconds=seconds,
                     visibility_us=visibility_us,
                 )
-            finally:
+                if found:
+                    return found
+        finally:
+            if has_place:
                 self._waiting_calls.release()
-            if found:
-                return found
 
     async def _wait(
         self,

@@ -80,10 +80,14 @@ class TimedSemaphore:
         self._limit = limit
         self._waiters = WaitQueue()
 
+    @property
+    def is_full(self) -> bool:
+        return self._free() <= 0
+
     async def acquire(self, seconds: float) -> bool:
         """Return whether the caller became a holder within `seconds`. It must then call `release`."""
         try:
-            is_admitted = self._free() > 0 or await self._waiters.wait(seconds)
+            is_admitted = not self.is_full or await self._waiters.wait(seconds)
         except asyncio.CancelledError:
             self._waiters.wake(self._free())
             raise
