@@ -8,6 +8,7 @@ from raftq.cli.queues import depths
 from raftq.client.results import QueueSummary
 from raftq.embedded import Cluster
 from raftq.errors import UnsupportedVersion
+from raftq.server.routing.server_call import ServerCall
 
 
 @pytest.mark.cluster
@@ -22,6 +23,23 @@ def test_depths_are_listed(tmp_path, run, objects, monkeypatch, fetched_max):
         assert [(q["depth"], q["depth_is_partial"]) for q in listed] == [(0, False), (7, False)]
         table = run("queue", "list", "--url", cluster.url).stdout.splitlines()
         assert [line.split()[-1] for line in table] == ["depth", "0", "7"]
+
+
+@pytest.mark.cluster
+def test_lists_from_unconfirmed_metadata_are_marked(tmp_path, run, objects, monkeypatch):
+    async def unconfirmed(*_):
+        return {"unconfirmed": True}
+
+    with Cluster(1, data=tmp_path) as cluster, cluster.client() as client:
+        client.create_queue("jobs")
+        assert "possibly_incomplete" not in objects("queue", "list", "--url", cluster.url)[0]
+        monkeypatch.setattr(ServerCall, "catch_up", unconfirmed)
+        for command in ("queue", "list"), ("top",), ("job", "list"), ("job", "schedules"):
+            result = run(*command, "--url", cluster.url)
+            assert "possibly incomplete" in result.stdout + result.stderr
+        for command in ("queue", "list"), ("top",):
+            [row] = objects(*command, "--url", cluster.url)
+            assert row["possibly_incomplete"]
 
 
 def test_a_consumed_log_shows_its_size_and_lag(tmp_path, run, objects):

@@ -30,10 +30,11 @@ def test_the_front_page_shows_dead_nodes_and_no_false_zero(tmp_path):
             await asyncio.to_thread(visitor.get, "/ui/create")
             await asyncio.to_thread(visitor.do, "/ui/create", queue="jobs")
             await asyncio.to_thread(visitor.do, "/ui/queues/jobs/send", body="x")
-            await shows("3 of 3 nodes up", "Ready 1")
+            assert "incomplete" not in await shows("3 of 3 nodes up", "Ready 1")
             await cluster.stop_node("n1")
             assert "No quorum" not in await shows("1 node is down n1", "Ready 1")
             await cluster.stop_node("n2")
             await shows("No quorum", "2 nodes are down", "Ready unknown", "Dead letters unknown")
+            await shows("possibly incomplete", "jobs")
 
     asyncio.run(scenario())

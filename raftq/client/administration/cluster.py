@@ -206,7 +206,8 @@ class ClusterAdmin:
         """
         patterns = [queues] if isinstance(queues, str) else queues
         rows = await standbys.promote(self._router, self._seconds, patterns, force=force)
-        standbys.check_promoted(rows)
+        with later_step(has_effect=any(each["state"] == "promoted" for each in rows)):
+            standbys.check_promoted(rows)
         return rows
 
     async def drain(self, name: str, *, cancel: bool = False, dry_run: bool = False) -> NodePlan:

@@ -72,6 +72,5 @@ def check_promoted(rows: list[ops.StandbyStatus]) -> None:
     if left := [each["name"] for each in rows if each["state"] != "promoted"]:
         raise InvalidArgument(
             f"promoted {len(rows) - len(left)} of {counted(len(rows), 'queue')}; there is no complete copy of "
-            f"{', '.join(left)}: let the mirror finish, or promote them empty with force",
-            outcome="unknown" if len(left) < len(rows) else "not_applied",
+            f"{', '.join(left)}: let the mirror finish, or promote them empty with force"
         )

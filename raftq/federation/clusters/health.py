@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Literal, TypedDict
 
+from raftq.client.administration.stats import QueueStats
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -179,7 +180,7 @@ async def _status(registry: Registry, name: str, *, is_brief: bool = False) -> C
             load = await estimate.load(status, registry.now, send, member.queue_stats)
             healthy = running == len(nodes) and estimate.is_available
             return replace(row, healthy=healthy, utilization=round(load / max(running, 1), 4))
-        queues = await member.queue_stats()
+        queues: list[QueueStats] = await member.queue_stats()
     except (AuthenticationFailed, AccessDenied) as error:
         return replace(row, state="denied", error=str(error))
     except ClusterMismatch:

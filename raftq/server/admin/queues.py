@@ -65,7 +65,8 @@ class QueueOperations:
         freshness = await call.catch_up()
         row, after = partial(shown_queue, call.context), fields.get("after")
         if after is None:
-            return {"queues": [row(each) async for each in visible_after(call, 0)], **freshness}
+            rows = [row(each) async for each in visible_after(call, 0)]
+            return cast("ops.Queues", {"queues": rows, **freshness})
         page: list[ops.QueueDefinition] = []
         size = 0
         async with aclosing(visible_after(call, after)) as queues:

@@ -31,7 +31,6 @@ from raftq.errors import (
     InvalidArgument,
     NoQuorum,
     QueueNotFound,
-    RaftqError,
 )
 from raftq.filters.revisions import newest
 from raftq.host import Group
@@ -156,10 +155,14 @@ class SubscriptionCoordinator:
                 # After a temporary error, undoing would probably fail too. The caller's retry, or the
                 # leaders of the pending copies, finish the change later (`upkeep.py`).
                 is_temporary = isinstance(error, Busy | NoQuorum)
-                if change.has_begun and not is_temporary:
+                is_pending = change.has_begun
+                if is_pending and not is_temporary:
                     # One partition has refused the change, so it is undone in the others.
                     with suppress(*WIRE_ERRORS):
                         await change.run("recover")
+                        is_pending = False
+                if is_pending:
+                    error.outcome = "unknown"
                 raise
             if fields["goal"] == "create":  # An existing one may have been about to expire.
                 await self._renew(call.group, queue, name)
