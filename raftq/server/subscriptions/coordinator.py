@@ -31,6 +31,7 @@ from raftq.errors import (
     InvalidArgument,
     NoQuorum,
     QueueNotFound,
+    RaftqError,
 )
 from raftq.filters.revisions import newest
 from raftq.host import Group
