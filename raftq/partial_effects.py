@@ -33,12 +33,17 @@ async def apply_all(changes: Iterable[Awaitable[Result]]) -> list[Result]:
 
 def check_all_applied(results: Sequence[object]) -> None:
     """Raise one error if any result is one. It says "not_applied" only if that is true of every part."""
+    if errors := errors_in(results):
+        with after_effect(has_effect=len(errors) < len(results)):
+            raise combined(errors)
+
+
+def errors_in(results: Sequence[object]) -> list[RaftqError]:
+    """Return the errors among the results of a call's parts. Any other exception among them is raised."""
     errors: list[RaftqError] = []
     for result in results:
         if isinstance(result, RaftqError):
             errors.append(result)
         elif isinstance(result, BaseException):
             raise result
-    if errors:
-        with after_effect(has_effect=len(errors) < len(results)):
-            raise combined(errors)
+    return errors

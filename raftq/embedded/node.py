@@ -113,6 +113,8 @@ class Node(Lifecycle[BlockingNode]):
     """
 
     _BLOCKING_METHODS = ("ready", "failed", "stop")
+    _is_starting = False
+    _is_stopped = False
 
     def __init__(
         self,
@@ -168,7 +170,7 @@ class Node(Lifecycle[BlockingNode]):
             peer_listen=peer_listen,
             peer_advertise=peer_advertise,
             join=join,
-            seeds=list(seeds) if isinstance(seeds, list) else seeds,
+            seeds=seeds,
             replication_factor=replication_factor,
             groups=groups,
             labels=dict(labels or {}),
@@ -194,8 +196,6 @@ class Node(Lifecycle[BlockingNode]):
         self._local = LoopRuntime(self._options)
         self._runtime: NodeRuntime = self._local
         self._addresses: BoundAddresses | None = None
-        self._is_starting = False
-        self._is_stopped = False
 
     async def start(self) -> None:
         """Open the node's ports. This does not wait for other nodes; `ready` does.

@@ -6,7 +6,7 @@ registry, in the metadata of the home cluster, stores each queue's layout: its p
 
 - `client`, `blocking`: the public clients.
 - `sending`, `producer`, `receiving`, `consumer`, `polled`, `message`, `queues`: operations across the parts
-  of a queue.
+  of a queue. `single_messages`: encoded sends that wait to be routed.
 - `subscriptions`, `subscription_markers`: keep the subscriptions of a queue's parts alike.
 - `admin`: adding, draining and removing clusters.
 - `sharding`, `rebuilding`, `adopting`: spreading the registry over several clusters (its shards), and what

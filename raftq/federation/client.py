@@ -16,12 +16,18 @@ from raftq.client.api import ClientOptions, Messages
 from raftq.client.consuming.leases import Lease, LeaseResult
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH_BYTES
 from raftq.client.consuming.receive import check_receive
+from raftq.client.consuming.settle import error_about, settle_error
 from raftq.client.lifetime import ManagedClient
-from raftq.client.message import WrapSettler
+from raftq.client.message import BaseMessage, WrapSettler
 from raftq.client.options import ManyOptions, MessageOptions, text_bytes
+from raftq.client.producing.encoding import (
+    as_bytes,
+    encode_many,
+    envelope_of,
+)
 from raftq.client.producing.producer import DEFAULT_WINDOW, check_batching
 from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, StaleReceipt
+from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation import receiving
 from raftq.federation.admin import FederationAdministration
 from raftq.federation.clusters.registry import ClusterOptions, Registry
@@ -31,12 +37,13 @@ from raftq.federation.message import AnyFederated, FederatedMessage, cluster_of
 from raftq.federation.moves import stalled
 from raftq.federation.producer import FederatedProducer
 from raftq.federation.queues import QueueAdministration
-from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender
+from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender, SendCall
 from raftq.federation.sharding import ShardAdministration
+from raftq.federation.single_messages import SingleMessages
 from raftq.federation.subscriptions import refuse_filter
 from raftq.filters import Filter
 from raftq.outcomes import combined
-from raftq.partial_effects import apply_all, check_all_applied
+from raftq.partial_effects import errors_in
 from raftq.text.parsing import Duration, Size
 
 
@@ -93,8 +100,8 @@ class BaseFederatedClient(
         if tracing.is_enabled and tracing.is_outermost():
             work = partial(self.send, queue, body, key=key, **options)
             return await tracing.SendSpan(queue, None, headers).send(work)
-        keys = None if key is None else [key]
-        call = self._sender.prepare(queue, [body], keys, headers, {**options})
+        envelope = envelope_of(key, headers, options, self._registry.outside.clock)
+        call = SendCall(queue, SingleMessages([as_bytes(body)], [envelope]))
         return (await self._sender.finish(call))[0]
 
     async def send_many(
@@ -110,8 +117,8 @@ class BaseFederatedClient(
         if tracing.is_enabled and tracing.is_outermost():
             work = partial(self.send_many, queue, bodies, keys=keys, **options)
             return await tracing.batch_span(queue, None, headers, bodies).send(work)
-        call = self._sender.prepare(queue, bodies, keys, headers, {**options})
-        return await self._sender.finish(call)
+        messages = encode_many(bodies, keys, headers, options, self._registry.outside.clock)
+        return await self._sender.finish(SendCall(queue, messages))
 
     async def append(self, /, log: str, *_args: object, **_options: object) -> None:
         """Refuse any `_args` and `_options` with InvalidArgument: versions do not span clusters."""
@@ -230,15 +237,17 @@ class BaseFederatedClient(
         for item in items if isinstance(items, Iterable) else [items]:
             names.setdefault(cluster_of(item), []).append(item)
         shares = {self._registry.member(name): some for name, some in names.items()}
-        results = await asyncio.gather(
-            *(member.run(work(member, some)) for member, some in shares.items()),
-            return_exceptions=True,
-        )
-        stale = [each for each in results if isinstance(each, StaleReceipt)]
-        # A cluster that reports stale receipts has settled its other messages.
-        check_all_applied([None if each in stale else each for each in results])
-        if stale:
-            raise combined(stale)
+
+        async def settle_on(member: MemberClient, some: list[Any]) -> None:
+            try:
+                await member.run(work(member, some))
+            except RaftqError as error:
+                receipts = [each.receipt for each in some if isinstance(each, BaseMessage)]
+                raise error_about(error, error.failed or receipts) from error
+
+        settles = (settle_on(member, some) for member, some in shares.items())
+        if errors := errors_in(await asyncio.gather(*settles, return_exceptions=True)):
+            raise settle_error(errors)
 
     async def ack(self, messages: Messages) -> None:
         """Acknowledge messages. Raises: StaleReceipt; ConnectionFailed if a cluster is lost."""
@@ -360,7 +369,13 @@ class BaseFederatedClient(
             """Returns the positions of the handles that this cluster does not know."""
             member = registry.member(cluster)
             some = [(pairs[at][0].partition(".")[0], pairs[at][1]) for at in positions]
-            settled = dict(zip(positions, await member.run(settle(member, some)), strict=True))
+            try:
+                settled = dict(zip(positions, await member.run(settle(member, some)), strict=True))
+            except RaftqError as error:
+                failed = set(error.failed or range(len(positions)))
+                for within in set(range(len(positions))) - failed:
+                    results[positions[within]] = "ok"
+                raise
             for at, result in settled.items():
                 if result != "invalid":
                     results[at] = result
@@ -387,7 +402,10 @@ class BaseFederatedClient(
         for position, (text, _) in enumerate(pairs):
             shares.setdefault(text.partition(".")[2], []).append(position)
         shares.pop("", None)
-        await apply_all(settle_share(cluster, positions) for cluster, positions in shares.items())
+        settles = (settle_share(cluster, positions) for cluster, positions in shares.items())
+        if errors := errors_in(await asyncio.gather(*settles, return_exceptions=True)):
+            unapplied = [position for position, result in enumerate(results) if result != "ok"]
+            raise error_about(combined(errors), unapplied)
         return results
 
 

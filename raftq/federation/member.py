@@ -24,6 +24,7 @@ from raftq.client.message import BaseMessage, NackOptions, Settler, WrapSettler
 from raftq.client.partitions import PartitionClient
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.producer import Producer
+from raftq.client.single_flight import SingleFlight
 from raftq.client.transport.queue_info import QueueInfo, queue_info
 from raftq.client.transport.routing import Router
 from raftq.client.transport.url import parse_url
@@ -173,6 +174,8 @@ class MemberClient(ClusterClient):
         self._probing: asyncio.Task[None] | None = None
         self._calls: dict[asyncio.Timeout, None] = {}
         self._part_producers: dict[ProducerKey, PartProducer] = {}
+        self._openings = SingleFlight[None]()
+        self._logins = SingleFlight[Any]()
 
     def follow(self, record: ClusterRecord, options: dict[str, Any]) -> bool:
         """Use the addresses of a changed `record`, keeping sessions and producers.
@@ -274,25 +277,30 @@ class MemberClient(ClusterClient):
             work.close()
 
     async def _check_users(self) -> None:
-        if (await self.whoami()).name is None:
+        if (await self._logins.run(None, self.whoami, seconds=self.timeout)).name is None:
             raise AccessDenied(f"cluster {self.name!r} has no users to act as; secure it first")
         self._needs_users = False
 
     async def part_producer(self, queue: str, key: ProducerKey) -> PartProducer:
         """The producer that all sends with this `key` share."""
-        if key not in self._part_producers:
-            locate = partial(_arrival, weakref.ref(self))
-            producer = PartProducer(
-                self._router, self._times, queue, locate, window=key.window, seconds=self.timeout
-            )
-            producer.open_producers = self._resources.producers
-            await self.run(producer.open())
-            if producer.queue_id != key.queue_id:
-                producer.discard()
-                raise QueueNotFound(f"queue {queue!r} was replaced on cluster {self.name!r}")
-            if self._part_producers.setdefault(key, producer) is not producer:
-                producer.discard()
+        while key not in self._part_producers:
+            opening = partial(self._open_producer, queue, key)
+            await self._openings.run(key, opening, seconds=self.timeout)
         return self._part_producers[key]
+
+    async def _open_producer(self, queue: str, key: ProducerKey) -> None:
+        if key in self._part_producers:
+            return
+        locate = partial(_arrival, weakref.ref(self))
+        producer = PartProducer(
+            self._router, self._times, queue, locate, window=key.window, seconds=self.timeout
+        )
+        producer.open_producers = self._resources.producers
+        await self.run(producer.open())
+        if producer.queue_id != key.queue_id:
+            producer.discard()
+            raise QueueNotFound(f"queue {queue!r} was replaced on cluster {self.name!r}")
+        self._part_producers[key] = producer
 
     async def _free_deleted(self, name: str, queue: QueueId) -> bool:
         # The messages of a queue that has moved are requeued on closing.

@@ -8,27 +8,28 @@ numbers: the partition recognizes a duplicate, stores the next batch, and refuse
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
-from raftq.batch import Headers, read_header, with_queue
+from raftq.batch import read_header, with_queue
+from raftq.client.encryption import OVERHEAD_BYTES
 from raftq.client.hybrid_clock import HybridClock
-from raftq.client.options import MessageOptions
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.encoding import (
     Envelope,
-    encode_many,
-    envelope_of,
 )
 from raftq.client.producing.identity import ProducerIdentity
 from raftq.client.producing.many import Results
 from raftq.client.producing.outgoing import OutgoingBatch
-from raftq.client.producing.producer import Producer
+from raftq.client.producing.producer import Producer, too_large_error
 from raftq.client.producing.receipts import Receipts
 from raftq.client.producing.send_queue import SendQueue
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import ProducerFenced, QueueNotFound, RaftqError, SequenceGap
+from raftq.federation.single_messages import EncodedMessages, SingleMessages
 from raftq.ids import Partition, QueueId
 
 
@@ -107,17 +108,51 @@ class PartProducer(Producer):
                 if batch.may_be_applied and not batch.is_done:
                     self._unconfirmed[batch] = batch.data
 
-    async def send_one(
-        self, body: bytes, key: bytes | None, headers: Headers | None, options: MessageOptions
-    ) -> tuple[Receipts, int]:
-        return await self.send_one_encoded(body, envelope_of(key, headers, options, self._clock))
+    def seems_too_large(self, bodies: list[bytes]) -> bool:
+        self._follow_metadata()
+        added_bytes = 0 if self._seal_body is None else OVERHEAD_BYTES
+        return max(map(len, bodies)) + added_bytes > self._max_message_bytes
 
-    def try_send_many(
-        self, bodies: Any, keys: Any, headers: Any, *, is_bounded: bool, **options: Any
-    ) -> Any:
-        return self.try_send_columns(
-            encode_many(bodies, keys, headers, options, self._clock), is_bounded=is_bounded
-        )
+    async def confirm_limit(self) -> None:
+        """Look `max_message_bytes` up, in case it was raised. Raises: RaftqError."""
+        await self._confirm_limit()
+
+    def try_send(
+        self, messages: EncodedMessages, *, is_bounded: bool
+    ) -> Callable[[], Awaitable[Results]]:
+        """As `try_send_columns`. Single messages are batched as by `submit`, so a refused batch is split."""
+        if not isinstance(messages, SingleMessages):
+            return self.try_send_columns(messages, is_bounded=is_bounded)
+        self._check_open()
+        bodies = messages.bodies
+        if self._seal_body is not None:
+            bodies = list(map(self._seal_body, bodies))
+        by_batch: dict[OutgoingBatch, list[int]] = defaultdict(list)
+        refused: Results = []
+        self._seal_all()  # A batch's receipts are then those of these messages only.
+        for position, (body, envelope) in enumerate(zip(bodies, messages.envelopes, strict=True)):
+            if len(body) > self._max_message_bytes:
+                error = too_large_error(self.queue, len(body), self._max_message_bytes)
+                refused.append(([position], error))
+            else:
+                # The federated producer reports the failures, so this one must not count them too.
+                batch, _ = self._add(body, envelope, is_awaited=True)
+                by_batch[batch].append(position)
+        for batch in by_batch:
+            batch.is_bounded = is_bounded
+        self._seal_all()
+        return partial(self._results_of_singles, by_batch, refused)
+
+    async def _results_of_singles(
+        self, by_batch: dict[OutgoingBatch, list[int]], refused: Results
+    ) -> Results:
+        for send_queue in self._send_queues:
+            send_queue.resume()
+        final: dict[OutgoingBatch, list[int]] = {}
+        for batch, positions in by_batch.items():
+            await batch.wait(self._loop)
+            final.update(_after_splits(batch, positions))
+        return refused + await self._results(list(final), list(final.values()))
 
     async def send_one_encoded(self, body: bytes, envelope: Envelope) -> tuple[Receipts, int]:
         """Send one message, as `send` does. Return the receipts of its batch, and its position in them."""
@@ -193,3 +228,13 @@ class PartProducer(Producer):
         receipts = MovedReceipts.of_batch(batch)
         receipts.cluster = arrival.cluster
         return receipts
+
+
+def _after_splits(
+    batch: OutgoingBatch, positions: list[int]
+) -> Iterator[tuple[OutgoingBatch, list[int]]]:
+    """Yield the batches that have a finished batch's results, each with its share of `positions`."""
+    if not batch.parts:
+        yield batch, positions
+    for within, part in batch.parts:
+        yield from _after_splits(part, [positions[at] for at in within])

@@ -5,20 +5,26 @@ ordinary queue on each of its clusters.
 """
 
 import asyncio
-from collections import deque
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Self, Unpack
+from typing import Final, NamedTuple, Self, Unpack
 
 from raftq.batch import Headers
 from raftq.client import tracing
-from raftq.client.options import ManyOptions, MessageOptions, read_options
-from raftq.client.producing.encoding import as_bytes, check_extras
+from raftq.client.options import ManyOptions, MessageOptions
+from raftq.client.producing.encoding import (
+    Envelope,
+    as_bytes,
+    encode_many,
+    envelope_of,
+)
 from raftq.client.producing.failures import SubmitFailures
 from raftq.client.producing.producer import BUFFER_BYTES, too_large_error
+from raftq.client.sharing import own_copy
+from raftq.client.single_flight import SingleFlight
 from raftq.client.transport.retry import final_error
 from raftq.env.process import thread_id
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
@@ -26,6 +32,7 @@ from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 from raftq.federation.receiving import race
 from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender, SendCall
+from raftq.federation.single_messages import EncodedMessages, SingleMessages
 
 _MESSAGE_OVERHEAD: Final = 512
 _LIMIT_SECONDS: Final = 1.0
@@ -34,12 +41,12 @@ _REPORT_SECONDS: Final = 0.2
 _FULL_BYTES: Final = 1024 * 1024
 """A buffer of this size is sent before its linger is over."""
 
+_ResultsByPosition = Mapping[int, FederatedReceipt | RaftqError]
+
 
 class _SubmittedMessage(NamedTuple):
     body: bytes
-    key: bytes | None
-    headers: Headers | None
-    options: dict[str, Any]
+    envelope: Envelope
     receipt: asyncio.Future[FederatedReceipt]
     until: float
     """When its timeout ends, on the clock of `Registry.now`."""
@@ -67,12 +74,11 @@ class FederatedProducer:
         self._linger = linger and min(linger, registry.timeout / 2)
         self._max_bytes: int | None = None
         """The queue's `max_message_bytes`; None if no part has responded."""
-        self._list_max: int | None = None
-        """Limits the next list, while the message that is too large is being found."""
+        self._limit_lookups = SingleFlight[None]()
         self._outage: RaftqError | None = None
         """The error of the last list, if it timed out."""
         self._window = window
-        self._buffer: deque[_SubmittedMessage] = deque()
+        self._buffer: list[_SubmittedMessage] = []
         self._bytes = 0
         self._call: SendCall | None = None
         """Sends the first messages of the buffer. It outlives a cancelled task, to avoid duplicates."""
@@ -82,18 +88,23 @@ class FederatedProducer:
         self._task: asyncio.Task[None] | None = None
         self._thread = 0
         self._is_closed = False
+        self._is_left = False
+        """Whether the program has left its block, and so will not flush again."""
 
     async def open(self) -> Self:
         """Look up the queue; entering the block does this. Raises: QueueNotFound."""
         await self._learn_limit()
-        self._is_closed = False
+        self._is_closed = self._is_left = False
         return self
 
     async def _learn_limit(self) -> None:
+        await self._limit_lookups.run(None, self._fetch_limit, seconds=self._registry.timeout)
+
+    async def _fetch_limit(self) -> None:
         """Fetch `max_message_bytes` from the first part that responds. If none does, sending checks the size."""
         registry = self._registry
         layout = (await registry.lookup(self.queue)).layout
-        self._max_bytes = None
+        limits: list[int] = []
 
         async def request_limit(member: MemberClient) -> None:
             try:
@@ -101,7 +112,7 @@ class FederatedProducer:
             except RaftqError:
                 await asyncio.sleep(_LIMIT_SECONDS)
             else:
-                self._max_bytes = info.max_message_bytes
+                limits.append(info.max_message_bytes)
 
         requests = [
             partial(request_limit, registry.member(name))
@@ -109,6 +120,7 @@ class FederatedProducer:
         ]
         if requests:
             await race([*requests, partial(asyncio.sleep, min(_LIMIT_SECONDS, registry.timeout))])
+        self._max_bytes = max(limits, default=None)
 
     async def _check_size(self, size: int) -> None:
         await self._learn_limit()  # It may have been raised.
@@ -127,8 +139,20 @@ class FederatedProducer:
     ) -> None:
         self._is_closed = True
         self._is_due.set()
-        if kind is None:
-            await self.flush()
+        try:
+            if kind is None:
+                await self.flush()
+        finally:
+            self._is_left = True
+            self._unregister_if_done()
+
+    def _unregister_if_done(self) -> None:
+        """Unregister once the program knows the result of every message. The next `submit` registers again."""
+        if not self._buffer:
+            if self._is_left:
+                self._failures.log()
+            if not self._failures.unreported:
+                self._registry.resources.producers.discard(self)
 
     async def send(
         self,
@@ -153,7 +177,8 @@ class FederatedProducer:
                 if limit.expired():
                     raise final_error(None, self._registry.timeout, unknown=True) from None
                 raise
-        return (await self._send_now([body], [key], headers, {**options}))[0]
+        envelope = envelope_of(key, headers, options, self._registry.outside.clock)
+        return (await self._send_now(SingleMessages([as_bytes(body)], [envelope])))[0]
 
     async def send_many(
         self,
@@ -167,16 +192,14 @@ class FederatedProducer:
         if tracing.is_enabled and tracing.is_outermost():
             work = partial(self.send_many, bodies, keys=keys, **options)
             return await tracing.batch_span(self.queue, None, headers, bodies).send(work)
-        return await self._send_now(bodies, keys, headers, {**options})
+        clock = self._registry.outside.clock
+        return await self._send_now(encode_many(bodies, keys, headers, options, clock))
 
-    async def _send_now(
-        self, bodies: object, keys: object, headers: object, options: dict[str, Any]
-    ) -> FederatedReceipts:
+    async def _send_now(self, messages: EncodedMessages) -> FederatedReceipts:
         self._check_open()
         until = self._registry.now() + self._registry.timeout
         await self.drain()
-        call = self._sender.prepare(self.queue, bodies, keys, headers, options, self._window)
-        return await self._finish(call, until)
+        return await self._finish(SendCall(self.queue, messages, self._window), until)
 
     def _check_open(self) -> None:
         self._registry.check_open()
@@ -204,19 +227,18 @@ class FederatedProducer:
             return receipt
         if self._is_closed or self._task is None or thread_id() != self._thread:
             self._check_open()
-        check_extras([key], [headers])
-        if options:
-            read_options(options, self._registry.home.wall_us())
+        body = as_bytes(body)
+        envelope = envelope_of(key, headers, options, self._registry.outside.clock)
         if self._bytes >= BUFFER_BYTES:
             await self.drain()
-        body = as_bytes(body)
+            self._check_open()
         if self._max_bytes is not None and len(body) > self._max_bytes:
             await self._check_size(len(body))
         until = self._registry.now() + self._registry.timeout
-        message = _SubmittedMessage(body, key, headers, {**options}, asyncio.Future(), until)
+        message = _SubmittedMessage(body, envelope, asyncio.Future(), until)
         self._registry.resources.producers.add(self)
         self._buffer.append(message)
-        self._bytes += len(body) + _MESSAGE_OVERHEAD
+        self._bytes += len(body) + envelope.size + _MESSAGE_OVERHEAD
         if self._task is None or self._task.done():
             self._start()
         if self._linger and self._bytes >= _FULL_BYTES:
@@ -227,24 +249,26 @@ class FederatedProducer:
         """Wait for all submitted messages. Raises: ExceptionGroup of the failures."""
         self._registry.resources.router.check_loop()
         await self.drain()
-        if not self._buffer:
-            self._registry.resources.producers.discard(self)
-        self._failures.raise_all()
+        try:
+            self._failures.raise_all()
+        finally:
+            self._unregister_if_done()
 
     def log_failures(self) -> None:
         """Internal: warn of the submitted messages that are not known to be stored."""
-        self._failures.log(_count_submitted(self._buffer))
+        stored = {} if self._call is None else self._call.receipts()
+        pending = [each for position, each in enumerate(self._buffer) if position not in stored]
+        self._failures.log(sum(not message.is_awaited for message in pending))
+        self._unregister_if_done()
 
     def stop(self, error: RaftqError) -> None:
         """Internal: fail all pending sends with `error`."""
         self._is_closed = True
         if self._task is not None:
             self._task.cancel()
-        if self._buffer:
-            unknown = type(error)(str(error), outcome="unknown")
-            self._failures.add(unknown, _count_submitted(self._buffer))
-            _fail(self._buffer, unknown)
-            self._buffer.clear()
+        unsent = type(error)(str(error), outcome="not_applied")
+        results = {} if self._call is None else self._call.failure(error).by_position
+        self._resolve({**dict.fromkeys(range(len(self._buffer)), unsent), **results})
 
     def ended(self, _error: RaftqError) -> None:
         """Internal: the client was closed or forked. The registry has the error for later sends."""
@@ -273,80 +297,56 @@ class FederatedProducer:
                 async with asyncio.timeout(self._linger):
                     await self._is_due.wait()
         while self._buffer:
-            some = self._next_messages()
-            again = await self._send(some)
-            self._call = None
-            for _ in some:
-                self._bytes -= len(self._buffer.popleft().body) + _MESSAGE_OVERHEAD
-            self._buffer.extendleft(reversed(again))
-            self._bytes += sum(len(each.body) + _MESSAGE_OVERHEAD for each in again)
-            if self._list_max and not again:
-                self._list_max = min(2 * self._list_max, len(self._buffer)) or None
+            self._resolve(await self._send_list())
         self._task = None
+        self._unregister_if_done()
 
-    def _next_messages(self) -> list[_SubmittedMessage]:
-        """The messages of an interrupted call, or else the first ones with the same option names."""
-        if self._call is not None:
-            return list(islice(self._buffer, len(self._call.columns["bodies"])))
-        first, some = self._buffer[0].options, []
-        for message in islice(self._buffer, self._list_max):
-            own = message.options
-            if own.keys() != first.keys() or own.get("acks") != first.get("acks"):
-                break
-            some.append(message)
-        return some
-
-    async def _send(self, messages: list[_SubmittedMessage]) -> list[_SubmittedMessage]:
-        """Send a list and resolve its receipts. Returns the messages to send again."""
-        bodies, keys, headers, options, futures, _, are_awaited = zip(*messages, strict=True)
-        columns = {
-            name: value if name == "acks" else [each[name] for each in options]
-            for name, value in options[0].items()
-        }
+    async def _send_list(self) -> _ResultsByPosition:
+        """Send the buffered messages, or go on with an interrupted call."""
+        if self._call is None:
+            bodies = [message.body for message in self._buffer]
+            envelopes = [message.envelope for message in self._buffer]
+            self._call = SendCall(self.queue, SingleMessages(bodies, envelopes), self._window)
+            self._call.is_resumable = True
+            # Its timeout is fixed only if a caller waits.
+            self._call.is_bounded = any(message.is_awaited for message in self._buffer)
+        call = self._call
+        last = self._buffer[len(call.messages.bodies) - 1]
         try:
-            call = self._call = self._call or self._sender.prepare(
-                self.queue, bodies, keys, headers, columns, self._window
-            )
-            # The call may be resumed after a cancellation. Its timeout is fixed only if a caller waits.
-            call.is_resumable, call.is_bounded = True, any(are_awaited)
-            receipts = await self._finish(call, messages[-1].until)
+            await self._finish(call, last.until)
         except RaftqError as error:
-            if isinstance(error, MessageTooLarge):
-                self._max_bytes = 0  # The next `submit` looks it up.
-                if self._call and len(messages) > 1 and error.outcome == "not_applied":
-                    return self._split(messages, self._call, error)
-            if 0 < len(error.failed) < len(messages):
-                error.outcome = "unknown"
-            if not all(are_awaited):
-                self._failures.add(error, _count_submitted(messages))
-            _fail(messages, error)
-            return []
-        for future, receipt in zip(futures, receipts, strict=True):
-            if not future.done():
-                future.set_result(receipt)
-        return []
+            return error.by_position
+        return call.receipts()
 
-    def _split(
-        self, messages: list[_SubmittedMessage], call: SendCall, error: MessageTooLarge
-    ) -> list[_SubmittedMessage]:
-        """Return the unsent messages of a list that failed as too large, and halve the next to find the culprit.
-
-        `submit` had accepted them, so the limit differs between the parts or has changed.
-        """
-        failed, receipts = set(error.failed), FederatedReceipts(len(messages), call.done)
+    def _resolve(self, results: _ResultsByPosition) -> None:
+        """Take the first messages from the buffer, and give each its own result."""
+        messages = self._buffer[: len(results)]
+        del self._buffer[: len(results)]
+        self._call = None
+        submitted = Counter[RaftqError]()
         for position, message in enumerate(messages):
-            if position not in failed and not message.receipt.done():
-                message.receipt.set_result(receipts[position])
-        self._list_max = max(len(failed) // 2, 1)
-        return [message for at, message in enumerate(messages) if at in failed]
+            self._bytes -= len(message.body) + message.envelope.size + _MESSAGE_OVERHEAD
+            result = results[position]
+            if not isinstance(result, RaftqError):
+                if not message.receipt.done():
+                    message.receipt.set_result(result)
+                continue
+            if isinstance(result, MessageTooLarge):
+                self._max_bytes = 0  # The next `submit` looks it up.
+            if not message.is_awaited:
+                submitted[result] += 1
+            if not message.receipt.done():
+                message.receipt.set_exception(own_copy(result))
+                message.receipt.exception()  # Awaiting a receipt is optional.
+        for error, count in submitted.items():
+            self._failures.add(error, count)
 
     async def _finish(self, call: SendCall, until: float) -> FederatedReceipts:
         """Send a list. After one has timed out, the next ones get only what is left of their own timeout."""
         left, outage = until - self._registry.now(), self._outage
         limit = asyncio.timeout(left if outage else None)
-        everything = tuple(range(len(call.columns["bodies"])))
         if outage and left <= 0 and not call.in_flight:
-            raise type(outage)(str(outage), outcome="not_applied", failed=everything)
+            raise call.failure(outage)
         try:
             async with limit:
                 receipts = await self._sender.finish(call)
@@ -355,17 +355,6 @@ class FederatedProducer:
             raise
         except TimeoutError:
             assert outage is not None
-            raise type(outage)(str(outage), outcome="unknown", failed=everything) from None
+            raise call.failure(outage) from None
         self._outage = None
         return receipts
-
-
-def _fail(messages: Sequence[_SubmittedMessage], error: RaftqError) -> None:
-    for message in messages:
-        if not message.receipt.done():
-            message.receipt.set_exception(error)
-            message.receipt.exception()  # Awaiting a receipt is optional.
-
-
-def _count_submitted(messages: Sequence[_SubmittedMessage]) -> int:
-    return sum(not message.is_awaited for message in messages)

@@ -7,18 +7,26 @@ lost or a part moves.
 import asyncio
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, NamedTuple, cast, overload
+from typing import Final, NamedTuple, overload
 
-from raftq.client.options import MessageOptions, each, each_key, read_many_options
-from raftq.client.producing.encoding import check_extras
 from raftq.client.producing.many import Results
 from raftq.client.producing.producer import DEFAULT_WINDOW
 from raftq.client.producing.receipts import Receipt
-from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound, RaftqError
+from raftq.errors import (
+    Busy,
+    ClusterMismatch,
+    InvalidArgument,
+    MessageTooLarge,
+    QueueNotFound,
+    RaftqError,
+)
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient, ProducerKey
 from raftq.federation.part_producer import MovedReceipts
+from raftq.federation.single_messages import EncodedMessages, SingleMessages, first_envelope
+from raftq.outcomes import combined
 from raftq.placement.federation import Layout
+from raftq.task_groups import finish_all
 
 _TURNS_MAX: Final = 1_000
 """The queues whose round-robin position is remembered. Others begin with a random part."""
@@ -62,12 +70,15 @@ class FederatedReceipts(Sequence[FederatedReceipt]):
         for share, receipts in self._shares:
             at = bisect_left(share.positions, position)
             if at < len(share.positions) and share.positions[at] == position:
-                original = receipts[at]
-                receipt = FederatedReceipt(*original)
-                receipt.sent_batch = original.sent_batch
-                receipt.cluster = share.cluster
-                return receipt
+                return _on_cluster(receipts[at], share.cluster)
         raise AssertionError("every message has a receipt")
+
+
+def _on_cluster(original: Receipt, cluster: str) -> FederatedReceipt:
+    receipt = FederatedReceipt(*original)
+    receipt.sent_batch = original.sent_batch
+    receipt.cluster = cluster
+    return receipt
 
 
 def _stored(share: _Share, positions: Sequence[int], receipts: Sequence[Receipt]) -> _Share:
@@ -75,13 +86,10 @@ def _stored(share: _Share, positions: Sequence[int], receipts: Sequence[Receipt]
     return _Share(cluster, share.fails_over, positions)
 
 
-def _pick(value: Any, positions: Sequence[int]) -> Any:
-    """Some items of a per-message list; any other value applies to all messages."""
-    if not isinstance(value, list | tuple):
-        return value
+def _pick(messages: EncodedMessages, positions: Sequence[int]) -> EncodedMessages:
     if isinstance(positions, range):
-        return value[positions.start : positions.stop]
-    return [value[at] for at in positions]
+        return messages.between(positions.start, positions.stop)
+    return messages.at(positions)
 
 
 class _SentShare(NamedTuple):
@@ -94,14 +102,12 @@ class _SentShare(NamedTuple):
 
 
 class SendCall:
-    """The state of one `send_many`."""
+    """The state of one send, or of one list of a producer's messages."""
 
-    def __init__(
-        self, queue: str, columns: dict[str, Any], routes: list[bytes | None] | None, window: int
-    ) -> None:
+    def __init__(self, queue: str, messages: EncodedMessages, window: int = DEFAULT_WINDOW) -> None:
         self.queue = queue
-        self.columns = columns
-        self.routes = routes
+        self.messages = messages
+        self.routes = messages.routes()
         self.window = window
         self.is_resumable = False
         """Set it to allow another `FederatedSender.finish` after a cancelled one."""
@@ -112,7 +118,43 @@ class SendCall:
         self.left: list[int] = []
         self.error: RaftqError | None = None
         self.is_final = False
-        self.is_unknown = False
+        self.refused: dict[int, RaftqError] = {}
+        """By position, the errors that are a single message's own fault. The others go on."""
+        self.in_doubt: set[int] = set()
+        """The positions of the messages that a failed attempt may have stored."""
+
+    def receipts(self) -> dict[int, FederatedReceipt]:
+        """Return the receipts so far, by position."""
+        return {
+            position: _on_cluster(receipt, share.cluster)
+            for share, receipts in self.done
+            for position, receipt in zip(share.positions, receipts, strict=True)
+        }
+
+    def failure(self, cause: RaftqError) -> RaftqError:
+        """Return the error of the whole call, with each message's own result in `by_position`."""
+        in_doubt = self.in_doubt.union(*(sent.share.positions for sent in self.in_flight))
+        results: dict[int, FederatedReceipt | RaftqError] = {**self.receipts()}
+        groups: dict[tuple[RaftqError, bool], list[int]] = {}
+        for position in range(len(self.messages.bodies)):
+            if position not in results:
+                error = self.refused.get(position, cause)
+                groups.setdefault((error, position in in_doubt), []).append(position)
+        parts = []
+        for (error, is_unknown), positions in groups.items():
+            part = type(error)(
+                str(error),
+                outcome="unknown" if is_unknown else "not_applied",
+                retry_after=error.retry_after,
+                failed=tuple(positions),
+            )
+            results.update(dict.fromkeys(positions, part))
+            parts.append(part)
+        # A timeout can come just as the last message is stored.
+        whole = combined(parts or [type(cause)(str(cause), outcome="unknown")])
+        whole.failed = tuple(sorted(whole.failed))
+        whole.by_position = results
+        return whole
 
 
 class FederatedSender:
@@ -125,36 +167,15 @@ class FederatedSender:
         self._registry = registry
         self._turns: dict[str, int] = {}
 
-    def prepare(
-        self,
-        queue: str,
-        bodies: Any,
-        keys: Any,
-        headers: Any,
-        options: dict[str, Any],
-        window: int = DEFAULT_WINDOW,
-    ) -> SendCall:
-        """Validate the arguments of `send_many`."""
-        registry = self._registry
-        if not isinstance(bodies, Sequence) or isinstance(bodies, str | bytes | bytearray):
-            raise InvalidArgument(f"bodies is a list of bytes, not {bodies!r:.100}")
-        count = len(bodies)
-        routes = each_key(keys, count)
-        check_extras(routes, None)
-        each(headers, count, "headers")
-        if options and (ids := read_many_options(options, count, registry.home.wall_us()).dedup):
-            routes = [key or other for key, other in zip(routes or ids, ids, strict=True)]
-        columns = {"bodies": list(bodies), "keys": keys, "headers": headers, **options}
-        return SendCall(queue, columns, routes, window)
-
     async def finish(self, call: SendCall) -> FederatedReceipts:
         """Send the messages of `call` that are neither stored nor in flight, and wait for all."""
-        registry, queue, count = self._registry, call.queue, len(call.columns["bodies"])
+        registry, queue, count = self._registry, call.queue, len(call.messages.bodies)
         left: Sequence[int] = range(count)
         for sent in list(call.in_flight):
             await self._wait(call, sent)
-        if call.done:
-            left = sorted(set(left).difference(*(share.positions for share, _ in call.done)))
+        if call.done or call.refused:
+            stored = (share.positions for share, _ in call.done)
+            left = sorted(set(left).difference(call.refused, *stored))
         call.left = []
         deadline = registry.now() + registry.timeout
         try:
@@ -166,8 +187,10 @@ class FederatedSender:
                 if len(shares) == 1:
                     await self._send(call, layout, shares[0])
                 else:
-                    await asyncio.gather(*(self._send(call, layout, share) for share in shares))
+                    await finish_all(self._send(call, layout, share) for share in shares)
                 left, call.left = sorted(call.left), []
+                if not left and call.refused:
+                    raise call.refused[min(call.refused)]
                 if not left:
                     return FederatedReceipts(count, call.done)
                 if call.is_final or registry.now() >= deadline:
@@ -175,16 +198,7 @@ class FederatedSender:
                 call.error = None
                 await asyncio.sleep(_RETRY_SECONDS)
         except RaftqError as error:
-            problem = type(error)(
-                str(error),
-                outcome="unknown" if call.is_unknown else "not_applied",
-                retry_after=error.retry_after,
-                failed=tuple(left),
-            )
-            receipts = FederatedReceipts(count, call.done)
-            stored = [position for share, _ in call.done for position in share.positions]
-            problem.by_position = {position: receipts[position] for position in stored}
-            raise problem from error
+            raise call.failure(error) from error
 
     def _blocked(self, queue: str, layout: Layout) -> RaftqError:
         for member in map(self._registry.member, layout.writable):
@@ -224,22 +238,27 @@ class FederatedSender:
     async def _send(self, call: SendCall, layout: Layout, share: _Share) -> None:
         member, positions = self._registry.member(share.cluster), share.positions
         key = ProducerKey(layout.parts[share.cluster], share.fails_over, call.window)
-        columns = {name: _pick(value, positions) for name, value in call.columns.items()}
-        producer = None
+        messages = _pick(call.messages, positions)
+        was_sent = False
         try:
             producer = await member.part_producer(call.queue, key)
             if len(positions) == 1 and not call.is_resumable:  # Concurrent sends share batches.
-                one = {k: v[0] if isinstance(v, list | tuple) else v for k, v in columns.items()}
-                message = one.pop("bodies"), one.pop("keys"), one.pop("headers")
-                receipts, at = await producer.send_one(*message, cast("MessageOptions", one))
+                was_sent = True
+                envelope = first_envelope(messages)
+                try:
+                    receipts, at = await producer.send_one_encoded(messages.bodies[0], envelope)
+                except asyncio.CancelledError:
+                    call.in_doubt.update(positions)
+                    raise
                 call.done.append((_stored(share, positions, receipts), [receipts[at]]))
                 return
-            sent = _SentShare(
-                member, share, key, producer.try_send_many(**columns, is_bounded=call.is_bounded)
-            )
+            if producer.seems_too_large(messages.bodies):
+                await member.run(producer.confirm_limit())
+            results = producer.try_send(messages, is_bounded=call.is_bounded)
+            sent = _SentShare(member, share, key, results)
         except RaftqError as error:
             failed: Results = [(range(len(positions)), error)]
-            self._record(call, member, share, key, failed, was_sent=producer is not None)
+            self._record(call, member, share, key, failed, was_sent=was_sent)
         else:
             call.in_flight.append(sent)
             await self._wait(call, sent)
@@ -268,8 +287,13 @@ class FederatedSender:
             if not isinstance(result, RaftqError):
                 call.done.append((_stored(share, some, result), result))
                 continue
+            if was_sent and result.outcome == "unknown":
+                call.in_doubt.update(some)
+            is_refusal = isinstance(result, InvalidArgument | MessageTooLarge)
+            if is_refusal and isinstance(call.messages, SingleMessages):
+                call.refused.update(dict.fromkeys(some, result))
+                continue
             call.left += some
-            call.is_unknown |= was_sent and result.outcome == "unknown"
             if isinstance(result, QueueNotFound):
                 member.forget_producer(key)
                 self._registry.suspect_move(call.queue)

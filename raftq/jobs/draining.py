@@ -41,6 +41,7 @@ class RecordedSource(BatchSource):
         self.failures = failures
         self.log_time = Micros(int(time.time() * SECOND_US))
         self.suspicion = 0
+        self.state = None
 
     def key(self, offset: Offset) -> bytes | None:  # noqa: ARG002
         return self._key

@@ -71,7 +71,12 @@ def test_a_change_is_not_applied_only_if_no_part_of_it_is():
                     pytest.raises(raftq.RaftqError) as raised,
                 ):
                     await call()
-                assert raised.value.outcome == outcome, method
+                error = raised.value
+                if method in {"extend", "ack_leases"}:  # The outcome is that of the listed items.
+                    expected = (outcome, 2) if other else ("not_applied", 1)
+                    assert (error.outcome, len(error.failed)) == expected, method
+                else:
+                    assert error.outcome == outcome, method
 
     simulate(scenario, members="ab")
 

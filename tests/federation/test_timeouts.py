@@ -116,7 +116,9 @@ def cases(client, producer, consumer, message):
     yield from (
         (each, name) for each in ("received", "consumed") for name in ("ack", "nack", "extend")
     )
-    assert {"ack", "nack", "extend"} >= {each for each in vars(message) if each[0] != "_"}
+    assert {"ack", "nack", "extend", "is_lost"} >= {
+        each for each in vars(message) if each[0] != "_"
+    }
 
 
 PLAIN = [

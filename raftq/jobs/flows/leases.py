@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 from raftq.calls.flows.members import FlowMember
 from raftq.client.client import BaseClient
-from raftq.client.consuming.acks import receipts_in
+from raftq.client.consuming.confirmations import receipts_in
 from raftq.client.message import BaseMessage
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.limits import MIB
