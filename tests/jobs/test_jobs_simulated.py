@@ -229,4 +229,4 @@ def test_an_ack_before_the_result_is_found(monkeypatch):
         return False
 
     monkeypatch.setattr(JobHandler, "job_ended", without_waiting)
-    assert any(map(is_found, range(1, 42)))
+    assert any(map(is_found, range(12, 42)))
