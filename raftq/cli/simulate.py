@@ -42,6 +42,9 @@ KindsOption = Annotated[
 OneSeedOption = Annotated[
     int | None, typer.Option(min=0, help="One seed: the same as --first SEED --seeds 1.")
 ]
+NodesOption = Annotated[
+    int | None, typer.Option(min=1, max=9, help="Number of nodes. By default the seed chooses.")
+]
 LastingOption = Annotated[
     float | None,
     typer.Option("--for", **DURATION, help="Run seeds for this long, then print a summary."),
@@ -96,6 +99,14 @@ RemovalOption = Annotated[
         help="Give every run split batches, and logs whose keys are removed and erased.",
     ),
 ]
+ProgramsOption = Annotated[
+    bool,
+    typer.Option("--programs", help="Run short programs on new clients while nodes restart."),
+]
+WithProgramsOption = Annotated[
+    bool,
+    typer.Option("--with-programs", help="Add those programs to the usual workloads and faults."),
+]
 BugOption = Annotated[
     str | None,
     typer.Option(help="Plant this known bug and run the scenario that detects it."),
@@ -115,6 +126,7 @@ class _Campaign(NamedTuple):
     ageing: bool
     appends: bool
     removal: bool
+    programs: bool = False
 
     def check(self) -> None:
         """Refuse flags that cannot be combined, such as those of the default mode with another mode."""
@@ -122,7 +134,7 @@ class _Campaign(NamedTuple):
         modes = [f"--{name}" for name in ("progress", "backups", "fleet") if getattr(self, name)]
         alone = [
             f"--{name}"
-            for name in ("appends", "removal", "ageing", "failover")
+            for name in ("appends", "removal", "ageing", "failover", "programs")
             if getattr(self, name)
         ]
         if alone and (others := flags + modes + alone[1:]):
@@ -142,7 +154,8 @@ class _Campaign(NamedTuple):
         A flag that changes what a seed draws may rule out some.
         """
         modes = (self.bug, self.backups, self.progress, self.fleet, self.failover, self.ageing)
-        is_restricted = any(modes) or self.appends or self.removal or _flags(self.options)
+        workloads = (self.appends, self.removal, self.programs)
+        is_restricted = any(modes) or any(workloads) or _flags(self.options)
         return seeds >= CAMPAIGN_SEEDS and not is_restricted
 
     def run(self, seed: int) -> "SimResult":
@@ -151,6 +164,7 @@ class _Campaign(NamedTuple):
         from raftq.sim.checks.coverage import APPENDS, PIPELINE, REMOVAL  # noqa: PLC0415
         from raftq.sim.failover import run_failover  # noqa: PLC0415
         from raftq.sim.fleet.run import run_fleet, with_fleet  # noqa: PLC0415
+        from raftq.sim.program_scenario import run_programs  # noqa: PLC0415
         from raftq.sim.progress.backups import run_backups  # noqa: PLC0415
         from raftq.sim.progress.conditions import draw_conditions  # noqa: PLC0415
         from raftq.sim.progress.run import run_progress  # noqa: PLC0415
@@ -159,8 +173,8 @@ class _Campaign(NamedTuple):
         if self.bug is not None:
             return run_bug(self.bug, seed)
         table = self.options["table"]
-        if self.ageing:
-            return run_ageing(seed, table=table)
+        if self.ageing or self.programs:
+            return (run_ageing if self.ageing else run_programs)(seed, table=table)
         if self.progress:
             run = run_backups if self.backups else run_progress
             result = run(seed, self.conditions or draw_conditions(seed), table=table)
@@ -179,7 +193,7 @@ class _Campaign(NamedTuple):
         """The command that repeats one run."""
         modes = [
             f"--{name}"
-            for name in ("backups", "fleet", "failover", "ageing", "appends", "removal")
+            for name in ("backups", "fleet", "failover", "ageing", "appends", "removal", "programs")
             if getattr(self, name)
         ]
         command = " ".join([f"raftq simulate --seed {seed}", *modes])
@@ -196,9 +210,7 @@ def simulate(
     seeds: Annotated[int, typer.Option("--seeds", "-n", min=1, help="Number of seeds.")] = 20,
     lasting: LastingOption = None,
     first: Annotated[int, typer.Option("--first", min=0, help="First seed.")] = 1,
-    nodes: Annotated[
-        int | None, typer.Option(min=1, max=9, help="Number of nodes. By default the seed chooses.")
-    ] = None,
+    nodes: NodesOption = None,
     seconds: Annotated[float, typer.Option(**DURATION, help="Virtual time under load.")] = 30,
     operations: Annotated[int, typer.Option(min=1, help="Client operations.")] = 2_000,
     faults: Annotated[int, typer.Option(min=0, help="Number of faults to inject per seed.")] = 5,
@@ -218,6 +230,8 @@ def simulate(
     appends: AppendsOption = False,
     buffers: BuffersOption = False,
     removal: RemovalOption = False,
+    programs: ProgramsOption = False,
+    with_programs: WithProgramsOption = False,
 ) -> None:
     """Run the real node and client code on simulated disks, networks and clocks.
 
@@ -246,8 +260,7 @@ def simulate(
 
     kinds, bug = _read_names(kind or (), bug)
     _check_durations(seconds, lasting)
-    if seed is not None:
-        first, seeds = seed, 1
+    first, seeds = (first, seeds) if seed is None else (seed, 1)
     fix_hashes()
     options: dict[str, Any] = {
         "nodes": nodes,
@@ -259,12 +272,13 @@ def simulate(
         "limits": limits,
         "table": table,
         **({"buffers": True} if buffers else {}),
+        **({"with_programs": True} if with_programs else {}),
     }
     fleet = fleet or (progress and conditions is None and not backups)
     progress = progress or conditions is not None
     fixed = _read_conditions(conditions)
     campaign = _Campaign(
-        options, bug, backups, progress, fixed, fleet, failover, ageing, appends, removal
+        options, bug, backups, progress, fixed, fleet, failover, ageing, appends, removal, programs
     )
     campaign.check()
     if lasting is not None:
@@ -399,7 +413,8 @@ def _flags(options: dict[str, Any]) -> list[str]:
     defaults = {"nodes": None, "seconds": SECONDS, "operations": OPERATIONS, "faults": FAULTS}
     flags = [f"--{name} {options[name]}" for name in defaults if options[name] != defaults[name]]
     flags += [f"--kind {kind}" for kind in options["kinds"]]
-    return flags + [f"--{name}" for name in ("moves", "limits", "buffers") if options.get(name)]
+    switches = ("moves", "limits", "buffers", "with_programs")
+    return flags + [f"--{name.replace('_', '-')}" for name in switches if options.get(name)]
 
 
 def _conclude(

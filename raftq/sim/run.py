@@ -65,6 +65,8 @@ from raftq.sim.operators.kept_faults import KeptFaults
 from raftq.sim.operators.mistake_run import MistakeRun, is_mistake_run
 from raftq.sim.operators.moving import PartitionShuffler
 from raftq.sim.operators.scaling import CRASHES_PER_CHANGE, Scaler
+from raftq.sim.programs.closing import collecting_warnings
+from raftq.sim.programs.load import ProgramLoad
 from raftq.sim.scenario import Scenario, ScenarioDriver
 from raftq.sim.workloads import old_messages
 from raftq.sim.workloads.hogs import HogLoad
@@ -178,6 +180,7 @@ class SimPlan:
         mix: Adds further workloads, and a copy of the cluster.
         buffer_bytes: Each node's budget for its buffers. Some runs with all kinds of faults draw a small one.
         hogs: Creates the clients that tie up that budget.
+        programs: Adds short programs on new clients (`programs/`).
     """
 
     nodes: int = 0
@@ -198,6 +201,7 @@ class SimPlan:
     mix: FeatureMix | None = None
     buffer_bytes: int | None = None
     hogs: Callable[[SimCluster, random.Random], HogLoad] = HogLoad
+    programs: bool = False
 
 
 def simulate(
@@ -213,15 +217,18 @@ def simulate(
     table: bool = False,
     workload: str | None = None,
     buffers: bool = False,
+    with_programs: bool = False,
 ) -> SimResult:
     """Run one seed with random faults. With `table`, the result includes the events.
 
     A run of full length has a `FeatureMix`. So has one with a `workload`, which replaces the seed's own.
-    With `buffers`, the nodes have a small budget for their buffers.
+    With `buffers`, the nodes have a small budget for their buffers. `with_programs` adds `ProgramLoad`.
     """
     plan = SimPlan(
         nodes or 0, seconds, operations, faults, tuple(kinds), moves=moves, limits=limits
     )
+    if with_programs:
+        plan = replace(plan, programs=True)
     if buffers:
         plan = replace(plan, buffer_bytes=small_buffer_bytes(seed))
     if workload is not None or seconds >= SECONDS:
@@ -246,6 +253,7 @@ def run_plan(seed: int, plan: SimPlan, *, table: bool = False) -> SimResult:
             patch("raftq.queue.producing.filtering.KEPT_RANGES", choose.choice(FILTERED_RANGES)),
             patch("raftq.queue.consuming.preview.COPY_COST_MAX", choose.choice(PREVIEW_COSTS)),
             bounds.replaced(bounds.draw_small_bounds(seed) if _is_deep(seed, plan) else {}),
+            collecting_warnings() if plan.programs else contextlib.nullcontext(),
         ):
             violations = violations_of(loop, run.execute, run.cluster.monitor.violations)
         result = SimResult.of(loop, seed, run.initial_nodes, violations, run.counters())
@@ -286,6 +294,15 @@ def _first_rule(seed: int, plan: SimPlan) -> levels.Rule:
 def _has_old_messages(seed: int, plan: SimPlan) -> bool:
     is_drawn = plan.scenario is None and plan.tuning is None and plan.faults > 0
     return plan.old_messages or (is_drawn and has_small_budgets(seed))
+
+
+def _draw_tuning(seed: int, plan: SimPlan) -> Tuning:
+    tuning = plan.tuning or tuning_of(
+        seed, small_budgets=_has_old_messages(seed, plan), is_long=plan.seconds >= SECONDS
+    )
+    if plan.mix and plan.mix.erase_within:
+        return with_erasure(tuning, plan.mix.erase_within * MICROS)
+    return tuning
 
 
 def violations_of(
@@ -340,11 +357,7 @@ class _SimulationRun:
             nodes = 3  # A copy costs as much as two more nodes, and a recovery needs every group on one.
         drawn_groups = choose.choice((1, 1, 2)) + bool(self._has_moves)
         groups = plan.groups or drawn_groups
-        tuning = plan.tuning or tuning_of(
-            seed, small_budgets=is_old, is_long=plan.seconds >= SECONDS
-        )
-        if plan.mix and plan.mix.erase_within:
-            tuning = with_erasure(tuning, plan.mix.erase_within * MICROS)
+        tuning = _draw_tuning(seed, plan)
         buffer_bytes = plan.buffer_bytes
         if buffer_bytes is None and draws_all and has_small_buffers(seed):
             buffer_bytes = small_buffer_bytes(seed)
@@ -391,6 +404,9 @@ class _SimulationRun:
         if has_probes:
             self.probes = Probes(self.cluster, generator(seed, "probes"), pause=PROBE_SECONDS)
         self.hogs = plan.hogs(self.cluster, generator(seed, "hogs")) if buffer_bytes else None
+        self.programs = None
+        if plan.programs:
+            self.programs = ProgramLoad(self.cluster, generator(seed, "programs"))
         self.mix_runner = None
         if plan.mix is not None:
             self.mix_runner = FeatureMixRunner(
@@ -445,6 +461,8 @@ class _SimulationRun:
             self.mix_runner.stop_loads()
         if self.hogs:
             self.hogs.stop()
+        if self.programs:
+            self.programs.stop()
         self._check_terms()
         self._wait("enough operations", FINISH_SECONDS_MAX, lambda: workload.is_enough)
         self._wait("joins and removals", FINISH_SECONDS_MAX, lambda: self.scaler.is_done)
@@ -457,6 +475,8 @@ class _SimulationRun:
             cluster.machine(host).kill()
         if self.hogs:
             self._finish("the calls beside the hogs", FINISH_SECONDS_MAX, self.hogs.check())
+        if self.programs:
+            self._finish("the programs", COPY_SECONDS_MAX, self.programs.check())
         if self.mix_runner:
             self._finish("the copy and the last calls", COPY_SECONDS_MAX, self.mix_runner.finish())
         if cluster.monitor.kept.corrupted:
@@ -557,6 +577,7 @@ class _SimulationRun:
             "disks lost": self.cluster.disks_lost,
             **(self.cluster.buffer_rules.counters() if self.cluster.buffer_rules else {}),
             **(self.hogs.counters if self.hogs else {}),
+            **(self.programs.counters if self.programs else {}),
             **dict(sorted(self.kept_faults.counters.items())),
             **dict(sorted(self.scaler.counters.items())),
             **dict(sorted(self.shuffler.counters.items())),
@@ -572,6 +593,7 @@ class _SimulationRun:
         grants = {**self.workload.grants, **(probes.grants if probes else {})}
         grants.update(self.mix_runner.grants if self.mix_runner else {})
         grants.update(self.hogs.grants if self.hogs else {})
+        grants.update(self.programs.grants if self.programs else {})
         await self.cluster.create_users(grants)
         process, environment = machine.start()
         await process.spawn(self._create_queues(environment))
@@ -584,6 +606,8 @@ class _SimulationRun:
             await self.mix_runner.start()
         if self.hogs:
             await self.hogs.start()
+        if self.programs:
+            await self.programs.start()
 
     async def _create_queues(self, environment: Environment) -> None:
         client = AsyncClient(self.cluster.url_for("c1"), outside=environment)
