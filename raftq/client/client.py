@@ -236,7 +236,7 @@ class BaseClient(
         body = as_bytes(body)
         envelope = envelope_of(key, headers, options, self._outside.clock)
         producer = self._producers.get(queue) or await self._producer_or_fallback(queue)
-        earlier = None
+        earlier: RaftqError | None = None
         while True:
             if producer.queue != queue:
                 marked = _fallback_headers(queue, envelope.headers)
@@ -277,7 +277,7 @@ class BaseClient(
         messages = encode_many(bodies, keys, headers, options, self._outside.clock)
         count = len(messages.bodies)
         producer = self._producers.get(queue) or await self._producer_or_fallback(queue)
-        earlier = None
+        earlier: RaftqError | None = None
         while True:
             if producer.queue != queue:
                 marked = [

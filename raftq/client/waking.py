@@ -15,13 +15,13 @@ from raftq.client.administration.positions import (
     locate,
     read_references,
 )
-from raftq.client.administration.steps import later_step
 from raftq.client.client import BaseClient
 from raftq.client.compat import older_nodes
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import ProtocolError, QueueNotFound
 from raftq.limits import MAX_WOKEN_MESSAGES
+from raftq.partial_effects import after_effect
 from raftq.wire import operations as ops
 
 PARKED_REASON: Final = "its delay is over nine years, like a mirror's copy of a cancelled job"
@@ -126,7 +126,7 @@ class MessageWaker:
         # The node that has described the queue may not know a new partition yet. Any node can forward.
         group = queue.groups[min(partition, len(queue.groups) - 1)]
         try:
-            with later_step(has_effect=self._has_woken):
+            with after_effect(has_effect=self._has_woken):
                 return await self._router.call(request.without_nulls(), self._seconds, group=group)
         except ProtocolError as error:
             if older_nodes.lacks_operation(error):

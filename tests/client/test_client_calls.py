@@ -227,3 +227,21 @@ async def test_concurrent_sends_share_one_opening_and_wait_in_order(client, admi
     receipts = await asyncio.gather(*(client.send("q", b"body", key=b"k") for _ in range(100)))
     assert len(built) == 4
     assert [each.offset for each in receipts] == list(range(100))
+
+
+@simulated
+async def test_a_stored_batch_gets_its_receipts_after_the_limit_is_lowered(
+    client, admin, monkeypatch
+):
+    await admin.create_queue("q", partitions=1)
+    held = []
+    with monkeypatch.context() as patch:
+        patch.setattr(SendQueue, "_on_response", lambda *arguments: held.append(arguments[:3]))
+        sending = asyncio.gather(client.send("q", b"small"), client.send("q", bytes(3_000)))
+        await asyncio.sleep(1)
+    await admin.update_queue("q", max_message_bytes=2_000)
+    await asyncio.sleep(1)
+    [attempt] = held
+    SendQueue._on_response(*attempt, errors.Timeout())
+    assert [each.offset for each in await sending] == [0, 1]
+    assert len(await stored(admin)) == 2

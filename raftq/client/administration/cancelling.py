@@ -4,11 +4,11 @@ from typing import Final
 
 from raftq import levels
 from raftq.client.administration.positions import LocatedMessages, MessageReference, locate
-from raftq.client.administration.steps import later_step
 from raftq.client.compat import older_nodes
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.ids import QueueId
+from raftq.partial_effects import after_effect
 from raftq.wire import operations as ops
 
 _CANCELLED_TOGETHER: Final = 1_000
@@ -44,7 +44,7 @@ class Cancellation:
         cancelled = 0
         for start in range(0, len(pairs), _CANCELLED_TOGETHER):
             page = pairs[start : start + _CANCELLED_TOGETHER]
-            with later_step(has_effect=cancelled > 0):
+            with after_effect(has_effect=cancelled > 0):
                 cancelled += await self._cancel(page, located.queue_id)
         return cancelled
 

@@ -13,7 +13,6 @@ from typing import Final, TypedDict
 from raftq import levels
 from raftq.backoff import Backoff
 from raftq.client.administration import standbys
-from raftq.client.administration.steps import later_step
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Listing
@@ -28,6 +27,7 @@ from raftq.errors import (
     Timeout,
 )
 from raftq.ids import GroupId
+from raftq.partial_effects import after_effect
 from raftq.text.parsing import Duration, parse_duration
 from raftq.wire import operations as ops
 from raftq.wire.operations import (
@@ -169,7 +169,7 @@ class ClusterAdmin:
         pauses, number = _MOVE_POLL_SECONDS.pauses(), move["move"]
         while not (move["finished"] or "blocked" in move):
             await asyncio.sleep(next(pauses))
-            with later_step():
+            with after_effect():
                 found = [each for each in await self.partition_moves() if each["move"] == number]
             if not found:
                 raise Timeout(f"move {number} is no longer listed", outcome="unknown")
@@ -206,7 +206,7 @@ class ClusterAdmin:
         """
         patterns = [queues] if isinstance(queues, str) else queues
         rows = await standbys.promote(self._router, self._seconds, patterns, force=force)
-        with later_step(has_effect=any(each["state"] == "promoted" for each in rows)):
+        with after_effect(has_effect=any(each["state"] == "promoted" for each in rows)):
             standbys.check_promoted(rows)
         return rows
 
@@ -249,7 +249,7 @@ class ClusterAdmin:
             if clock.monotonic() > deadline:
                 raise Timeout(f"{leader} still leads group {group}", outcome="unknown")
             await asyncio.sleep(POLL_SECONDS)
-            with later_step():
+            with after_effect():
                 leader = (await self._call(request))["leader"]
         return {"group": group, "before": before, "after": name}
 

@@ -3,7 +3,6 @@
 from functools import partial
 
 from raftq import levels
-from raftq.client.administration.steps import later_step
 from raftq.client.administration.subscribing import warn_of_mistaken_patterns
 from raftq.client.compat import older_nodes
 from raftq.client.filter_text import mistaken_patterns
@@ -11,6 +10,7 @@ from raftq.client.results import SubscriptionUpdate
 from raftq.client.transport.routing import Router
 from raftq.errors import Busy, InvalidArgument, ProtocolError, RaftqError, UnsupportedVersion
 from raftq.filters import Filter, decode_filter, encode_filter
+from raftq.partial_effects import after_effect
 from raftq.wire import operations as ops
 from raftq.wire.control import check_queue_name, check_subscription
 
@@ -40,7 +40,7 @@ async def update_filter(
         raise
     raised_groups = tuple(found["raised_groups"])
     while not (dry_run or found["is_done"]):
-        with later_step(has_effect=deadline.unknown):
+        with after_effect(has_effect=deadline.unknown):
             reply = await router.call(request(revision=found["revision"]), deadline.left())
         if reply["is_done"]:
             break

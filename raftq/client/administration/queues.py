@@ -29,7 +29,6 @@ from raftq.client.administration.stats import (
     with_dead_letter_depth,
     with_dead_letter_links,
 )
-from raftq.client.administration.steps import later_step
 from raftq.client.administration.subscribing import (
     subscribe_request,
     warn_of_mistaken_patterns,
@@ -79,6 +78,7 @@ from raftq.errors import (
     RaftqError,
 )
 from raftq.filters import Filter, decode_filter
+from raftq.partial_effects import after_effect
 from raftq.queue_options import OPTIONS
 from raftq.reserved_names import node_only_prefix
 from raftq.text.parsing import Duration
@@ -854,7 +854,7 @@ class Administration:
             except RaftqError as error:
                 if older_nodes.lacks_field(error, "call"):
                     # An older node does it all in one request.
-                    with later_step(has_effect=has_started):
+                    with after_effect(has_effect=has_started):
                         return await self._call(request)
                 if has_started:
                     error.outcome = "unknown"

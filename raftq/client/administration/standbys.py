@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftq import levels
-from raftq.client.administration.steps import later_step
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Listing
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, ProtocolError, Timeout
+from raftq.partial_effects import after_effect
 from raftq.text.plurals import counted
 from raftq.wire import operations as ops
 
@@ -54,7 +54,7 @@ async def promote(
     numbers = set((await _call(router, request, seconds))["queues"])
     deadline = clock.monotonic() + seconds * SECOND_US
     while True:
-        with later_step():
+        with after_effect():
             found = await list_standbys(router, seconds, fresh=True)
         rows = [each for each in found if each["queue"]["id"] in numbers]
         if not (opening := [each["name"] for each in rows if each["state"] == "promoting"]):

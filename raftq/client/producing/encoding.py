@@ -111,7 +111,7 @@ def check_extras(
     for key in keys or ():
         checked_key(key)
     for item in headers or ():
-        _encoded_headers(item)
+        checked_headers(item)
 
 
 def envelope_of(
@@ -120,7 +120,7 @@ def envelope_of(
     """Encode the arguments of one send. Raises: InvalidArgument."""
     extras, shared = read_options(options, clock.wall()) if options else (PLAIN, NOTHING)
     if key or headers:
-        return Envelope(checked_key(key), _encoded_headers(headers), extras, shared)
+        return Envelope(checked_key(key), checked_headers(headers), extras, shared)
     return Envelope(b"", b"", extras, shared) if options else BARE
 
 
@@ -156,17 +156,18 @@ def _key_column(keys: object, count: int) -> list[bytes]:
 def _header_column(headers: object, count: int) -> list[bytes]:
     given = each(headers, count, "headers")
     if given is None:
-        return [_encoded_headers(headers)] * count
+        return [checked_headers(headers)] * count
     column: list[bytes] = []
     previous, encoded = None, b""
     for item in given:
         if item is not previous:
-            previous, encoded = item, _encoded_headers(item)
+            previous, encoded = item, checked_headers(item)
         column.append(encoded)
     return column
 
 
-def _encoded_headers(headers: object) -> bytes:
+def checked_headers(headers: object) -> bytes:
+    """Return the encoded headers, or empty bytes for none. Raises: InvalidArgument."""
     if headers is None:
         return b""
     if not isinstance(headers, Mapping):

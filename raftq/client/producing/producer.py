@@ -254,7 +254,7 @@ class Producer:
 
     def _unregister_if_done(self) -> None:
         """Unregister once it is closed, and the program knows the result of every message."""
-        if self._is_closed and not self._buffered and self.is_idle:
+        if self.is_done:
             if self._is_left:
                 self._failures.log()
             if not self._failures.unreported:
@@ -266,6 +266,11 @@ class Producer:
 
     def _unfinished(self) -> list[OutgoingBatch]:
         return [batch for send_queue in self._send_queues for batch in send_queue.batches()]
+
+    @property
+    def is_done(self) -> bool:
+        """Internal: whether it is closed, and has nothing in flight."""
+        return self._is_closed and not self._buffered and self.is_idle
 
     @property
     def is_idle(self) -> bool:

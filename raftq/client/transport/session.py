@@ -313,9 +313,8 @@ class GroupSession:
                         continue  # The connection may have broken while waiting for a number.
                     if session != self.id:
                         raise SessionExpired("the session was replaced meanwhile")
-                    header = CommandHeader(
-                        session, self._attachment, number, next(iter(self._outstanding))
-                    )
+                    wanted = next(iter(self._outstanding))
+                    header = CommandHeader(session, self._attachment, number, wanted)
                     kind, parts = make(header)
                     frame = await self._exchange(
                         connection, kind, parts, number, deadline, late, credit
@@ -349,10 +348,13 @@ class GroupSession:
         finally:
             if uncertain:
                 self._abandon(number, late)
-            if not number:
-                self._wake_waiters()  # It may have been woken in place of another.
-            elif number not in self._abandoned:
-                self._finished(number)
+            self._end_command(number)
+
+    def _end_command(self, number: int) -> None:
+        if not number:
+            self._wake_waiters()  # The command may have been woken in place of another.
+        elif number not in self._abandoned:
+            self._finished(number)
 
     def _accept_verdict(
         self, header: CommandHeader, unfenced: int | None, deadline: RetryDeadline

@@ -19,8 +19,8 @@ import asyncio
 from collections.abc import Hashable, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftq.batch import encode_headers
 from raftq.client.encryption import OVERHEAD_BYTES
+from raftq.client.producing.encoding import checked_headers
 from raftq.client.producing.many import fixed_partition
 from raftq.client.producing.outgoing import BATCH_BYTES, full_at
 from raftq.client.producing.receipts import Receipt
@@ -137,7 +137,7 @@ class _BatchCapacity:
 def _size_of(message: OutgoingMessage) -> int:
     """Return the message's size in a batch, if the client encrypts it."""
     try:
-        headers = encode_headers(message.headers)
+        headers = checked_headers(message.headers)
     except InvalidArgument:
         return BATCH_BYTES + 1  # It shares no batch, and the client refuses it.
     return len(message.body) + OVERHEAD_BYTES + len(message.key or b"") + len(headers)

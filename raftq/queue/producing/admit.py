@@ -398,7 +398,9 @@ class QueueAdmission:
         if not is_bare or batch.body_bytes > config.max_message_bytes:
             refused = check_batch(batch, body, config)
             if refused is not None:
-                return refused
+                # A retry gets its receipt, even if an option has changed since it was stored.
+                earlier = batch.producer and self._check_producer(batch, body, partition, tail, gap)
+                return earlier if isinstance(earlier, DuplicateOf) else refused
             size = sum(message_sizes(batch, body, config)[1])
             is_past = batch.max_expire > DELAY_MICROS_MAX and batch.min_expire <= self._log_time
             # With KEEPS_AGE, retention counts from an earlier time, as for a forwarded dead letter.

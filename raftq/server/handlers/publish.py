@@ -12,7 +12,7 @@ from typing import Final
 from raftq import batch, levels
 from raftq.batch.conditions import AppendCondition
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound
-from raftq.host import APPLIED, SYNCED, TAKEN, LogPosition
+from raftq.host import APPLIED, SYNCED, TAKEN, Group, LogPosition
 from raftq.ids import NEVER, GroupId, Micros, Offset, QueueId
 from raftq.limits import DELAY_MICROS_MAX, SECOND
 from raftq.machine import Buffer
@@ -21,7 +21,7 @@ from raftq.queue.producing.gaps import with_gap
 from raftq.queue.replies import Published
 from raftq.raft import Command
 from raftq.security.permissions import SYSTEM_QUEUES
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.handlers.coalesce import PublishCoalescer
 from raftq.server.handlers.neighbours import NeighbourWatch, PartitionUse
 from raftq.server.handlers.overload.admission import WriteAdmission
@@ -98,7 +98,7 @@ class PublishHandler:
         if header.producer:
             self._coalescer.flush_producer(header)
         # The stamp is the command's header, with the queue, partition and offsets.
-        stamp, body = command_of(self._context, publish.batch, header)
+        stamp, body = command_of(self._context, publish.batch, header, group)
         if publish.gap:
             stamp = with_gap(stamp, header, publish.gap)
         acks = publish.acks
@@ -225,8 +225,16 @@ def group_of(context: NodeContext, header: batch.Header | AppendCondition) -> Gr
     return group
 
 
-def command_of(context: NodeContext, data: Buffer, header: batch.Header) -> Command:
-    """Verify a batch and build its command.
+def _is_retry(group: Group, header: batch.Header) -> bool:
+    partition = machine_of(group).state.partitions.get((header.queue, header.partition))
+    producer = None if partition is None else partition.producers.get(header.producer)
+    return producer is not None and header.sequence < producer.next_sequence
+
+
+def command_of(
+    context: NodeContext, data: Buffer, header: batch.Header, group: Group | None = None
+) -> Command:
+    """Verify a batch and build its command. One that `group` has stored may exceed a limit that was lowered since.
 
     Raises: ProtocolError, InvalidArgument, MessageTooLarge.
     """
@@ -236,7 +244,7 @@ def command_of(context: NodeContext, data: Buffer, header: batch.Header) -> Comm
             f"deliver_at must be at most {DELAY_MICROS_MAX // SECOND} seconds from now"
         )
     limit = context.metadata.max_message_bytes(header.queue)
-    if header.body_bytes > limit:
+    if header.body_bytes > limit and not (group and _is_retry(group, header)):
         largest = max(batch.column(data, header, "body_length") or (0,))
         if largest > limit:
             raise MessageTooLarge(
