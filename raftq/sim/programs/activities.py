@@ -6,7 +6,10 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Final
 
-from raftq import Consumer, Message, Producer, Transaction
+from raftq.client.consuming.consumer import Consumer
+from raftq.client.message import Message
+from raftq.client.producing.producer import Producer
+from raftq.client.transactions.transaction import Transaction
 from raftq.errors import Conflict, MessageTooLarge, RaftqError, StaleReceipt
 from raftq.sim.programs.arguments import overwriting
 from raftq.sim.programs.closing import ProducerHistory, Submission, check_flushed

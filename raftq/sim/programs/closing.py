@@ -11,7 +11,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftq import PendingReceipt, RaftqError
+from raftq.client.producing.receipts import PendingReceipt
+from raftq.errors import RaftqError
 from raftq.sim.programs.model import ClientModel, GivenMessage
 
 _WARNING: Final = re.compile(r"(\d+) messages? submitted to '(.*?)' failed")

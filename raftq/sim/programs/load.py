@@ -5,7 +5,7 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
-from raftq import AsyncClient
+from raftq.client.client import AsyncClient
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import CLIENT_PORT, SimCluster
 from raftq.sim.deployment.users import EVERYTHING, Grants

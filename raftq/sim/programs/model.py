@@ -9,7 +9,9 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, Generic, Literal, NamedTuple, TypeVar
 
-from raftq import Message, RaftqError, Receipt
+from raftq.client.message import Message
+from raftq.client.producing.receipts import Receipt
+from raftq.errors import RaftqError
 from raftq.reserved_names import DEAD_QUEUE_HEADER, DEAD_REASON_HEADER
 
 Value = TypeVar("Value")

@@ -11,7 +11,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
-from raftq import AsyncClient, Message
+from raftq.client.client import AsyncClient
+from raftq.client.message import Message
 from raftq.errors import QueueNotFound, StaleReceipt
 from raftq.sim.programs.arguments import overwriting
 from raftq.sim.programs.model import (

@@ -6,7 +6,9 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
-from raftq import AsyncClient, RaftqError, errors
+from raftq import errors
+from raftq.client.client import AsyncClient
+from raftq.errors import RaftqError
 from raftq.sim.programs import closing
 from raftq.sim.programs.model import (
     LIMITED,
@@ -162,7 +164,10 @@ class ClientProgram:
         if model.worst_since(self.began) is not Disruption.NONE:
             explained += UNAVAILABLE + _DELIVERY_ENDED
         if isinstance(error, errors.QueueNotFound):
-            model.check_missing(call.queue, f"a call of {call.name}", call.began)
+            # An append that a deleted queue may have stored must not be repeated in its successor.
+            is_in_doubt = call.name == "append" and error.outcome == "unknown"
+            began = self.began if is_in_doubt else call.began
+            model.check_missing(call.queue, f"a call of {call.name}", began)
         elif isinstance(error, errors.MessageTooLarge):
             model.check_too_large(call.messages, self.began - BURST_SECONDS)
         elif not isinstance(error, explained):
@@ -204,6 +209,9 @@ class ClientProgram:
             if not is_cancelled:
                 self.model.report("hang", f"{activity.__name__} does not end")
         except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise  # Another activity has crashed.
             self.model.report("stray cancellation", f"nobody has cancelled {activity.__name__}")
 
     async def _close(self) -> None:

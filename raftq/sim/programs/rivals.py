@@ -8,7 +8,7 @@ import math
 from collections.abc import Sequence
 from contextlib import suppress
 
-from raftq import Producer
+from raftq.client.producing.producer import Producer
 from raftq.errors import ProducerFenced, RaftqError
 from raftq.sim.programs.arguments import overwriting
 from raftq.sim.programs.model import EVENTS, ClientModel
