@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 from weakref import ref
 
 from raftq import levels
-from raftq.batch import IMPORTED, PUBLISH, Buffer
+from raftq.batch import IMPORTED, PUBLISH, Buffer, Header
 from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, SessionId
 from raftq.machine import (
@@ -500,6 +500,12 @@ class QueueMachine:
     def transits(self) -> Mapping[tuple[int, int], TransitRecord]:
         """The partitions that are moving in or out or have left, by queue and partition; read only."""
         return self._state.transits
+
+    def has_passed(self, batch: Header) -> bool:
+        """Whether the batch's producer has already used its sequence number."""
+        partition = self._state.partitions.get((batch.queue, batch.partition))
+        producer = None if partition is None else partition.producers.get(batch.producer)
+        return producer is not None and batch.sequence < producer.next_sequence
 
     def transit(self, queue: QueueId, partition: Partition) -> TransitRecord | None:
         return self._state.transits.get((queue, partition))

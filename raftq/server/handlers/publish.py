@@ -225,12 +225,6 @@ def group_of(context: NodeContext, header: batch.Header | AppendCondition) -> Gr
     return group
 
 
-def _is_retry(group: Group, header: batch.Header) -> bool:
-    partition = machine_of(group).state.partitions.get((header.queue, header.partition))
-    producer = None if partition is None else partition.producers.get(header.producer)
-    return producer is not None and header.sequence < producer.next_sequence
-
-
 def command_of(
     context: NodeContext, data: Buffer, header: batch.Header, group: Group | None = None
 ) -> Command:
@@ -244,7 +238,7 @@ def command_of(
             f"deliver_at must be at most {DELAY_MICROS_MAX // SECOND} seconds from now"
         )
     limit = context.metadata.max_message_bytes(header.queue)
-    if header.body_bytes > limit and not (group and _is_retry(group, header)):
+    if header.body_bytes > limit and not (group and machine_of(group).has_passed(header)):
         largest = max(batch.column(data, header, "body_length") or (0,))
         if largest > limit:
             raise MessageTooLarge(
