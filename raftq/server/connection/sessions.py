@@ -43,7 +43,7 @@ class AttachedSessions:
         while self._handler.has_ended(group, oldest := next(iter(sessions)), session):
             del sessions[oldest]
         if self._is_closed:
-            self._requeue()  # The client disconnected while its session was opening.
+            self.close()  # The client disconnected meanwhile, and may still reattach.
 
     def close(self) -> None:
         self._is_closed = True
