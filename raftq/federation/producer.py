@@ -5,7 +5,7 @@ ordinary queue on each of its clusters.
 """
 
 import asyncio
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -50,8 +50,17 @@ class _SubmittedMessage(NamedTuple):
     receipt: asyncio.Future[FederatedReceipt]
     until: float
     """When its timeout ends, on the clock of `Registry.now`."""
-    is_awaited: bool = False
+    is_awaited: bool
     """`send` raises its failure, so `flush` does not."""
+
+
+class _WaitingMessage(NamedTuple):
+    """A message that waits for space in the buffer."""
+
+    body: bytes
+    envelope: Envelope
+    is_awaited: bool
+    added: asyncio.Future[asyncio.Future[FederatedReceipt]]
 
 
 class FederatedProducer:
@@ -80,6 +89,7 @@ class FederatedProducer:
         self._window = window
         self._buffer: list[_SubmittedMessage] = []
         self._bytes = 0
+        self._waiting: deque[_WaitingMessage] = deque()
         self._call: SendCall | None = None
         """Sends the first messages of the buffer. It outlives a cancelled task, to avoid duplicates."""
         self._is_due = asyncio.Event()
@@ -166,9 +176,9 @@ class FederatedProducer:
         if tracing.is_enabled and tracing.is_outermost():
             work = partial(self.send, body, key=key, **options)
             return await tracing.SendSpan(self.queue, None, headers).send(work)
+        envelope = envelope_of(key, headers, options, self._registry.outside.clock)
         if self._linger:
-            receipt = await self.submit(body, key=key, headers=headers, **options)
-            self._buffer[-1] = self._buffer[-1]._replace(is_awaited=True)
+            receipt = await self._offer(as_bytes(body), envelope, is_awaited=True)
             limit = asyncio.timeout(self._registry.timeout + _REPORT_SECONDS)
             try:
                 async with limit:
@@ -177,7 +187,6 @@ class FederatedProducer:
                 if limit.expired():
                     raise final_error(None, self._registry.timeout, unknown=True) from None
                 raise
-        envelope = envelope_of(key, headers, options, self._registry.outside.clock)
         return (await self._send_now(SingleMessages([as_bytes(body)], [envelope])))[0]
 
     async def send_many(
@@ -225,17 +234,40 @@ class FederatedProducer:
             receipt = await span.begin(partial(self.submit, body, key=key, **options))
             receipt.add_done_callback(lambda done: span.end_with(done.result))
             return receipt
-        if self._is_closed or self._task is None or thread_id() != self._thread:
-            self._check_open()
-        body = as_bytes(body)
         envelope = envelope_of(key, headers, options, self._registry.outside.clock)
-        if self._bytes >= BUFFER_BYTES:
-            await self.drain()
+        return await self._offer(as_bytes(body), envelope, is_awaited=False)
+
+    async def _offer(
+        self, body: bytes, envelope: Envelope, *, is_awaited: bool
+    ) -> asyncio.Future[FederatedReceipt]:
+        """Buffer a message as soon as there is space."""
+        if self._is_closed or self._task is None or thread_id() != self._thread:
             self._check_open()
         if self._max_bytes is not None and len(body) > self._max_bytes:
             await self._check_size(len(body))
+        if self._bytes < BUFFER_BYTES and not self._waiting:
+            return self._add(body, envelope, is_awaited=is_awaited)
+        message = _WaitingMessage(body, envelope, is_awaited, asyncio.Future())
+        self._waiting.append(message)
+        self._hurry()
+        return await message.added
+
+    def _add_waiting(self) -> None:
+        """Add the waiting messages for which there is space, in order. Only their callers wake up."""
+        while self._waiting and self._bytes < BUFFER_BYTES:
+            body, envelope, is_awaited, added = self._waiting.popleft()
+            if not added.cancelled():
+                try:
+                    self._check_open()
+                    added.set_result(self._add(body, envelope, is_awaited=is_awaited))
+                except RaftqError as error:
+                    added.set_exception(error)
+
+    def _add(
+        self, body: bytes, envelope: Envelope, *, is_awaited: bool
+    ) -> asyncio.Future[FederatedReceipt]:
         until = self._registry.now() + self._registry.timeout
-        message = _SubmittedMessage(body, envelope, asyncio.Future(), until)
+        message = _SubmittedMessage(body, envelope, asyncio.Future(), until, is_awaited)
         self._registry.resources.producers.add(self)
         self._buffer.append(message)
         self._bytes += len(body) + envelope.size + _MESSAGE_OVERHEAD
@@ -269,6 +301,7 @@ class FederatedProducer:
         unsent = type(error)(str(error), outcome="not_applied")
         results = {} if self._call is None else self._call.failure(error).by_position
         self._resolve({**dict.fromkeys(range(len(self._buffer)), unsent), **results})
+        self._add_waiting()
 
     def ended(self, _error: RaftqError) -> None:
         """Internal: the client was closed or forked. The registry has the error for later sends."""
@@ -280,12 +313,17 @@ class FederatedProducer:
         self._task = asyncio.create_task(self._send_buffered())
         return self._task
 
+    def _hurry(self) -> asyncio.Task[None]:
+        """End the linger, and return the task that empties the buffer."""
+        # `asyncio.run` cancels the task before an unclosed client is flushed.
+        task = self._start() if self._task is None or self._task.done() else self._task
+        self._is_due.set()
+        return task
+
     async def drain(self) -> None:
         """Internal: as `flush`, but keep the failures."""
         while self._buffer:
-            # `asyncio.run` cancels the task before an unclosed client is flushed.
-            task = self._start() if self._task is None or self._task.done() else self._task
-            self._is_due.set()
+            task = self._hurry()
             await asyncio.shield(asyncio.gather(task, return_exceptions=True))
             if not task.cancelled():
                 task.result()
@@ -299,6 +337,7 @@ class FederatedProducer:
         while self._buffer:
             self._resolve(await self._send_list())
         self._task = None
+        self._add_waiting()  # They get another task, or a flush could wait for this one for ever.
         self._unregister_if_done()
 
     async def _send_list(self) -> _ResultsByPosition:

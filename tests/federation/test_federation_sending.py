@@ -130,3 +130,23 @@ def test_concurrent_first_calls_share_their_openings():
         assert lookups.call_count == 2
 
     simulate(scenario, members="ab")
+
+
+@pytest.mark.parametrize("flush", [True, False])
+def test_freed_space_wakes_only_the_submitters_that_fit(monkeypatch, flush):
+    monkeypatch.setattr("raftq.federation.producer.BUFFER_BYTES", 1)
+
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a"])
+        new = world.client()
+        producer = await new.producer("q").open()
+        submits = [asyncio.create_task(producer.submit(body, key=b"k")) for body in numbered(6)]
+        await asyncio.sleep(0)
+        submits[1].cancel()
+        await submits[3]
+        assert [submits[at].result().result().offset for at in (0, 2)] == [0, 1]
+        await new.close(flush=flush)
+        refused = await asyncio.gather(*submits[4:], return_exceptions=True)
+        assert set(map(type, refused)) == {raftq.InvalidArgument}
+
+    simulate(scenario, members="ab")
