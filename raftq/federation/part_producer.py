@@ -9,7 +9,7 @@ numbers: the partition recognizes a duplicate, stores the next batch, and refuse
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -21,7 +21,7 @@ from raftq.client.producing.encoding import (
     Envelope,
 )
 from raftq.client.producing.identity import ProducerIdentity
-from raftq.client.producing.many import Results
+from raftq.client.producing.many import Results, after_splits
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.producing.producer import Producer, too_large_error
 from raftq.client.producing.receipts import Receipts
@@ -120,15 +120,30 @@ class PartProducer(Producer):
     def try_send(
         self, messages: EncodedMessages, *, is_bounded: bool
     ) -> Callable[[], Awaitable[Results]]:
-        """As `try_send_columns`. Single messages are batched as by `submit`, so a refused batch is split."""
-        if not isinstance(messages, SingleMessages):
-            return self.try_send_columns(messages, is_bounded=is_bounded)
+        """Start to send, and return a function that waits for the results.
+
+        The function may be called again if its caller was cancelled. Unless it `is_bounded`, the
+        timeout is that of `submit`.
+        """
+        refused: Results = []
+        if isinstance(messages, SingleMessages):
+            batches, positions = self._add_singles(messages, refused)
+        else:
+            batches, positions = self._put_all(messages)
+        for batch in batches:
+            batch.is_bounded = is_bounded
+        self._seal_all()
+        return partial(self._results, batches, positions, refused)
+
+    def _add_singles(
+        self, messages: SingleMessages, refused: Results
+    ) -> tuple[list[OutgoingBatch], list[list[int]] | None]:
+        """Batch messages as `submit` does, and add those that are too large to `refused`."""
         self._check_open()
         bodies = messages.bodies
         if self._seal_body is not None:
             bodies = list(map(self._seal_body, bodies))
         by_batch: dict[OutgoingBatch, list[int]] = defaultdict(list)
-        refused: Results = []
         self._seal_all()  # A batch's receipts are then those of these messages only.
         for position, (body, envelope) in enumerate(zip(bodies, messages.envelopes, strict=True)):
             if len(body) > self._max_message_bytes:
@@ -138,21 +153,7 @@ class PartProducer(Producer):
                 # The federated producer reports the failures, so this one must not count them too.
                 batch, _ = self._add(body, envelope, is_awaited=True)
                 by_batch[batch].append(position)
-        for batch in by_batch:
-            batch.is_bounded = is_bounded
-        self._seal_all()
-        return partial(self._results_of_singles, by_batch, refused)
-
-    async def _results_of_singles(
-        self, by_batch: dict[OutgoingBatch, list[int]], refused: Results
-    ) -> Results:
-        for send_queue in self._send_queues:
-            send_queue.resume()
-        final: dict[OutgoingBatch, list[int]] = {}
-        for batch, positions in by_batch.items():
-            await batch.wait(self._loop)
-            final.update(_after_splits(batch, positions))
-        return refused + await self._results(list(final), list(final.values()))
+        return list(by_batch), list(by_batch.values())
 
     async def send_one_encoded(self, body: bytes, envelope: Envelope) -> tuple[Receipts, int]:
         """Send one message, as `send` does. Return the receipts of its batch, and its position in them."""
@@ -167,12 +168,15 @@ class PartProducer(Producer):
         return result, position
 
     async def _results(
-        self, batches: list[OutgoingBatch], positions: list[list[int]] | None
+        self, batches: list[OutgoingBatch], positions: list[list[int]] | None, refused: Results
     ) -> Results:
-        results = await super()._results(batches, positions)
-        return [
-            (some, await self._confirm(batch) if batch.error else result)
-            for batch, (some, result) in zip(batches, results, strict=True)
+        for send_queue in self._send_queues:
+            send_queue.resume()
+        for batch in batches:
+            await batch.wait(self._loop)
+        return refused + [
+            (own, await self._confirm(batch) if batch.error else Receipts.of_batch(batch))
+            for batch, own in after_splits(batches, positions).items()
         ]
 
     async def _confirm(self, failed: OutgoingBatch) -> Receipts | RaftqError:
@@ -228,13 +232,3 @@ class PartProducer(Producer):
         receipts = MovedReceipts.of_batch(batch)
         receipts.cluster = arrival.cluster
         return receipts
-
-
-def _after_splits(
-    batch: OutgoingBatch, positions: list[int]
-) -> Iterator[tuple[OutgoingBatch, list[int]]]:
-    """Yield the batches that have a finished batch's results, each with its share of `positions`."""
-    if not batch.parts:
-        yield batch, positions
-    for within, part in batch.parts:
-        yield from _after_splits(part, [positions[at] for at in within])

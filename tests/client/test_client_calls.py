@@ -245,3 +245,95 @@ async def test_a_stored_batch_gets_its_receipts_after_the_limit_is_lowered(
     SendQueue._on_response(*attempt, errors.Timeout())
     assert [each.offset for each in await sending] == [0, 1]
     assert len(await stored(admin)) == 2
+
+
+@simulated
+async def test_a_message_that_fits_a_raised_limit_waits_for_space(client, admin):
+    await admin.create_queue("q", partitions=1, max_bytes=2_000)
+    await client.send("q", b"")
+    await admin.update_queue("q", max_bytes=10_000)
+    await admin.send("q", bytes(9_000))
+    sending = asyncio.create_task(client.send("q", bytes(3_000)))
+    await asyncio.sleep(1)
+    await admin.ack(await admin.receive("q", max_messages=2))
+    assert (await sending).offset == 2
+
+
+@simulated
+async def test_a_list_is_batched_again_for_a_lowered_limit(client, admin):
+    await admin.create_queue("q", partitions=1)
+    await client.send("q", b"")
+    await admin.update_queue("q", max_messages=20)
+    await asyncio.sleep(1)
+    sending = asyncio.create_task(client.send_many("q", [b""] * 50))
+    while not sending.done():
+        await admin.ack(await admin.receive("q", max_messages=20, wait=0.1))
+    assert [each.offset for each in await sending] == list(range(1, 51))
+
+
+@simulated
+async def test_a_run_of_refused_messages_times_out_no_other(client, admin):
+    await admin.create_queue("q", partitions=1, max_bytes=100)
+    *refused, last = await outcomes(client.send("q", bytes(size)) for size in [200] * 100 + [1])
+    assert set(map(type, refused)) == {errors.QueueFull}
+    assert last.offset == 0
+
+
+@pytest.mark.parametrize("option", ["max_message_bytes", "max_bytes"])
+@simulated
+async def test_no_message_of_a_list_overtakes_a_refused_one_of_its_key(client, admin, option):
+    await admin.create_queue("q", partitions=1)
+    await client.send("q", b"")
+    await admin.update_queue("q", **{option: 280_000})
+    await asyncio.sleep(1)
+    bodies = [b"", bytes(300_000), bytes(270_000), b""]
+    [error] = await outcomes([client.send_many("q", bodies, keys=[b"k", b"k", b"other", b"k"])])
+    assert (error.failed, error.outcome) == ((1, 3), "not_applied")
+    assert [each.key for each in await stored(admin)][1:] == [b"k", b"other"]
+
+
+@simulated
+async def test_a_full_key_index_fails_only_the_sends_of_new_keys(client, admin, monkeypatch):
+    monkeypatch.setattr("raftq.queue.producing.admit.MAX_INDEXED_KEYS", 1)
+    await admin.create_queue("q", partitions=1, retain="log", index_keys=True)
+    await client.send("q", b"", key=b"old")
+    first, new, last = await outcomes(
+        client.send("q", b"", key=k) for k in (b"old", b"new", b"old")
+    )
+    assert (first.offset, type(new), last.offset) == (1, errors.InvalidArgument, 2)
+
+
+@simulated
+async def test_a_refused_batch_is_split_although_its_new_epoch_is_refused_once(
+    client, admin, monkeypatch
+):
+    async def throttled(*_):
+        monkeypatch.undo()
+        raise errors.Throttled
+
+    await admin.create_queue("q", partitions=1)
+    monkeypatch.setattr(ProducerIdentity, "renew", throttled)
+    good, bad = await outcomes(client.send("q", b"", priority=each) for each in (0, 1))
+    assert (good.offset, type(bad)) == (0, errors.InvalidArgument)
+
+
+@simulated
+async def test_a_full_buffer_does_not_linger(client, admin, monkeypatch):
+    monkeypatch.setattr(producing, "BUFFER_BYTES", 8)
+    await admin.create_queue("q", partitions=1)
+    async with client.producer("q", linger=10) as producer, asyncio.timeout(2):
+        pending = await asyncio.gather(*(producer.submit(b"body") for _ in range(9)))
+    assert [each.result().offset for each in pending] == list(range(9))
+
+
+@simulated
+async def test_a_producer_that_is_fenced_or_fails_to_reopen_unregisters(client, admin, monkeypatch):
+    async def unreachable(*_):
+        raise errors.NoQuorum
+
+    await admin.create_queue("q", partitions=1)
+    fenced, holder = [await client.producer("q", name="till").open() for _ in range(2)]
+    await fenced.submit(b"")
+    monkeypatch.setattr(producing, "take_name", unreachable)
+    await outcomes([fenced.flush(), holder.open()])
+    assert not list(client._resources.producers)

@@ -38,7 +38,7 @@ INTERNAL = {
         "finish_suspect",
     ),
     *("settle_ack", "settle_nack", "settle_extend", "settled", "ack_nowait", "take_ready", "join"),
-    *("batch_done", "other_send_queue", "ended", "is_done", "stop", "try_send_columns", "is_open"),
+    *("batch_done", "other_send_queue", "ended", "is_done", "stop", "is_open"),
     *("when_done", "review", "is_unsettled"),
     *("has_unsettled", "is_idle", "may_store_more", "discard", "lend"),
     *("start", "drain", "log_failures", "send_encoded", "send_columns"),

@@ -135,3 +135,14 @@ def test_threads_share_one_connection_and_close_ends_a_replaced_one(jobs, monkey
     jobs.close()
     with pytest.raises(InvalidArgument, match="closed"):
         job.status()
+
+
+def test_no_job_overtakes_one_that_a_lowered_limit_has_refused(jobs, client, prefix):
+    client.create_queue(f"{prefix}default", ordering="key", partitions=1)
+    one, two = (jobs.remote("task").using(key=key) for key in ("one", "two"))
+    one.enqueue("first")
+    client.update_queue(f"{prefix}default", max_message_bytes=2000)
+    with pytest.raises(MessageTooLarge) as raised:
+        send_batch(jobs, [(one, "a"), (one, "x" * 300_000), (two, "b"), (one, "c")])
+    assert raised.value.failed == (1, 3)
+    assert client.describe_queue(f"{prefix}default").depth == 3

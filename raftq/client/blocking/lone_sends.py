@@ -107,6 +107,7 @@ def _finish(lent: _BorrowedProducer, batch: OutgoingBatch) -> Receipt | None:
         if not batch.is_done:
             problem = "the client was closed during the call"
             raise ConnectionFailed(problem, outcome="unknown") from None
+    batch, _ = batch.locate(0)
     if isinstance(batch.error, QueueNotFound) and batch.error.outcome == "not_applied":
         return None  # An ordinary send looks for a new queue of this name, or uses the fallback.
     return receipt_of(batch.result(), 0, batch.sent)

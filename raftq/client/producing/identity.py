@@ -11,6 +11,7 @@ request's `opener`, which allows the server to evict it when idle.
 A name belongs to the producer that holds it in partition 0; see `take_name`.
 """
 
+from contextlib import suppress
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -18,7 +19,7 @@ from xxhash import xxh3_64_intdigest
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
-from raftq.errors import ProducerFenced, ProtocolError
+from raftq.errors import ProducerFenced, ProtocolError, RaftqError
 from raftq.ids import GroupId, Partition, ProducerId
 from raftq.task_groups import at_most
 from raftq.wire import operations as ops
@@ -70,6 +71,11 @@ class ProducerIdentity:
         """Return the queue's metadata as the client last saw it."""
         known = self._router.known(self.queue.name)
         return known if known is not None and known.id == self.queue.id else self.queue
+
+    async def refresh_queue(self, seconds: float) -> None:
+        """Bring `known_queue` up to date, if the metadata is available."""
+        with suppress(RaftqError):
+            await self._router.recent_queue(self.queue.name, seconds)
 
     def stored_in(self, group: GroupId) -> None:
         """Note the group that took a batch. If it is another, look up where the partition is now."""

@@ -103,31 +103,39 @@ async def collect(batches: list[OutgoingBatch], positions: list[list[int]] | Non
     loop = asyncio.get_running_loop()
     for batch in batches:
         await batch.wait(loop)
-    errors = [batch.error for batch in batches if batch.error is not None]
-    if not errors:
+    if all(batch.published is not None for batch in batches):
         published = [batch.result() for batch in batches]
         return Receipts(published, positions, [batch.sent for batch in batches])
+    final = after_splits(batches, positions)
+    errors = [batch.error for batch in final if batch.error is not None]
+    if not errors:
+        return await collect(list(final), [list(own) for own in final.values()])
     outcomes: dict[int, Receipt | RaftqError] = {}
     failed: list[int] = []
-    for own, result in results_of(batches, positions):
-        if isinstance(result, RaftqError):
-            outcomes.update(dict.fromkeys(own, result))
-            failed += own
+    for batch, own in final.items():
+        if batch.error is None:
+            outcomes.update(zip(own, Receipts.of_batch(batch), strict=True))
         else:
-            outcomes.update(zip(own, result, strict=True))
+            outcomes.update(dict.fromkeys(own, batch.error))
+            failed += own
     problem = combined(errors)
     problem.failed = tuple(sorted(failed))
-    if len(batches) > 1:
+    if len(final) > 1:
         problem.by_position = outcomes
     raise problem
 
 
-def results_of(batches: list[OutgoingBatch], positions: list[list[int]] | None) -> Results:
-    """Return the results of finished batches; see `collect`."""
-    results: Results = []
+def after_splits(
+    batches: list[OutgoingBatch], positions: list[list[int]] | None
+) -> dict[OutgoingBatch, Sequence[int]]:
+    """Return the batches that have the results of finished ones, each with the positions of its messages."""
+    final: dict[OutgoingBatch, Sequence[int]] = {}
     start = 0
     for number, batch in enumerate(batches):
         own = range(start, start + batch.count) if positions is None else positions[number]
-        results.append((own, batch.error or Receipts.of_batch(batch)))
         start += batch.count
-    return results
+        if not batch.parts:
+            final[batch] = own
+        for within, part in batch.parts:
+            final.update(after_splits([part], [[own[at] for at in within]]))
+    return final

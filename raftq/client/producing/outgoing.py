@@ -5,7 +5,6 @@ A column is allocated, and backfilled, only when its first value arrives.
 """
 
 import asyncio
-from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -121,10 +120,11 @@ class OutgoingBatch:
     """Messages for one partition whose `SharedOptions` differ at most in their durations."""
 
     __slots__ = (
-        "_differing", "_waiters", "_whole", "awaited", "bodies", "count", "data", "dedup", "due",
-        "epoch", "error", "expire", "full", "gap", "headers", "is_bounded", "is_done", "is_plain",
+        "_differing", "_locations", "_waiters", "_whole", "awaited", "bodies", "count", "data", "dedup",
+        "due", "epoch", "error", "expire", "full", "gap", "headers", "is_bounded", "is_done", "is_plain",
         "is_shared", "is_unknown", "keys", "parts", "priorities", "producer", "published", "refusal",
-        "sent", "sent_us", "sequence", "shared", "size", "time", "times", "unanswered", "until",
+        "refused_keys", "sent", "sent_us", "sequence", "shared", "size", "time", "times", "unanswered",
+        "until",
     )  # fmt: skip
 
     def __init__(
@@ -177,6 +177,9 @@ class OutgoingBatch:
         """The error for which it must be split before it is sent again."""
         self.parts: Sequence[tuple[Sequence[int], OutgoingBatch]] = ()
         """After a split: the batches that have its messages, each with their positions in this one."""
+        self.refused_keys: dict[bytes, RaftqError] | None = None
+        """Shared by the batches of one `send_many`: the keys of its refused batches, with their errors."""
+        self._locations: dict[int, tuple[OutgoingBatch, int]] | None = None
         self._whole: OutgoingBatch | None = None
         self._waiters: list[asyncio.Future[None]] = []
 
@@ -193,6 +196,7 @@ class OutgoingBatch:
     def unsent(self) -> None:
         """Record that no attempt was applied, or ever will be."""
         self.is_unknown = False
+        self.refusal = None
         self.unanswered.clear()
         self.sent_us = 0
 
@@ -272,30 +276,38 @@ class OutgoingBatch:
         self.is_plain = False
         self.size = size
 
-    def split_off(self, positions: Sequence[int]) -> "OutgoingBatch":
-        """Move some messages of a refused batch to a new one. This one is done when all its parts are."""
-        messages = MessageColumns(
+    def columns(self) -> MessageColumns:
+        return MessageColumns(
             self.bodies, self.keys, self.headers,
             self.times, self.due, self.expire, self.priorities, self.dedup, self.shared,
-        ).at(positions)  # fmt: skip
+        )  # fmt: skip
+
+    def split(self, shares: Sequence[Sequence[int]]) -> list["OutgoingBatch"]:
+        """Return a new batch for each list of positions. This one is done when all of them are."""
         awaited = set(self.awaited)
-        part = OutgoingBatch(until=self.until)
-        part.fill(messages, sum(messages.sizes()))
-        part.time = self.time
-        part.is_shared = True
-        part.awaited = [new for new, old in enumerate(positions) if old in awaited]
-        part.is_bounded = bool(part.awaited)
-        part._whole = self
-        self.parts = [*self.parts, (positions, part)]
-        return part
+        self._locations = {}
+        parts = []
+        for positions in shares:
+            messages = self.columns().at(positions)
+            part = OutgoingBatch(until=self.until)
+            part.fill(messages, sum(messages.sizes()))
+            part.time = self.time
+            part.is_shared = self.is_shared
+            part.is_bounded = self.is_bounded
+            part.refused_keys = self.refused_keys
+            part.awaited = [new for new, old in enumerate(positions) if old in awaited]
+            part._whole = self
+            self._locations.update((old, (part, new)) for new, old in enumerate(positions))
+            parts.append(part)
+        self.parts = list(zip(shares, parts, strict=True))
+        return parts
 
     def locate(self, position: int) -> tuple["OutgoingBatch", int]:
         """Return the batch that has a message's result, and the message's position in it."""
-        for positions, part in self.parts:
-            within = bisect_left(positions, position)
-            if within < len(positions) and positions[within] == position:
-                return part.locate(within)
-        return self, position
+        if self._locations is None:
+            return self, position
+        part, within = self._locations[position]
+        return part.locate(within)
 
     def encode(self, queue: QueueId, partition: Partition, compression: str = "none") -> bytes:
         """Encode the batch with its current sequence number, and keep the bytes in `data` for
@@ -371,7 +383,7 @@ class OutgoingBatch:
             if not waiter.done():
                 waiter.set_result(None)
         whole, self._whole = self._whole, None
-        if whole is not None and all(part.is_done for _, part in whole.parts):
+        if whole is not None and all(part.is_done for _, part in reversed(whole.parts)):
             whole._end()  # noqa: SLF001
 
     def wait(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:

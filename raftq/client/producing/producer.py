@@ -19,7 +19,7 @@ Rules:
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, Unpack
@@ -48,7 +48,7 @@ from raftq.client.producing.encoding import (
 from raftq.client.producing.failures import SubmitFailures
 from raftq.client.producing.identity import ProducerIdentity, take_name
 from raftq.client.producing.lifetimes import warn_if_any_never_due, warn_if_one_never_due
-from raftq.client.producing.many import PartitionChoice, Results, collect, divide, results_of
+from raftq.client.producing.many import PartitionChoice, collect, divide
 from raftq.client.producing.outgoing import (
     DEFAULT_LIMITS,
     BatchLimits,
@@ -192,6 +192,7 @@ class Producer:
                 return self
             self._is_closed = True
             await self.drain()  # Nothing would wait for the batches of replaced send queues.
+            self._unregister_if_done()  # The opening may fail.
             if self.name is None:
                 self.start(info)
                 return self
@@ -419,28 +420,6 @@ class Producer:
             batches, positions = self._put_all(messages)
         return await collect(batches, positions)
 
-    def try_send_columns(
-        self, messages: MessageColumns, *, is_bounded: bool
-    ) -> Callable[[], Awaitable[Results]]:
-        """Internal: start `send_columns`, and return a function that waits for the results.
-
-        The function may be called again if its caller was cancelled. Unless it `is_bounded`, the
-        timeout is that of `submit`.
-        """
-        batches, positions = self._put_all(messages)
-        for batch in batches:
-            batch.is_bounded = is_bounded
-        return partial(self._results, batches, positions)
-
-    async def _results(
-        self, batches: list[OutgoingBatch], positions: list[list[int]] | None
-    ) -> Results:
-        for send_queue in self._send_queues:
-            send_queue.resume()
-        for batch in batches:
-            await batch.wait(self._loop)
-        return results_of(batches, positions)
-
     async def flush(self) -> None:
         """Send all buffered messages and wait for their results.
 
@@ -448,7 +427,10 @@ class Producer:
             ExceptionGroup: The errors of messages submitted since the last flush.
         """
         await self.drain()
-        self._failures.raise_all()
+        try:
+            self._failures.raise_all()
+        finally:
+            self._unregister_if_done()
 
     async def drain(self) -> None:
         """Internal: as `flush`, but keep the failures."""
@@ -514,6 +496,9 @@ class Producer:
                 message.added.set_result(
                     self._add(message.body, message.envelope, message.is_awaited)
                 )
+                if self._waiting and self._buffered >= BUFFER_BYTES:
+                    # The others would wait for the linger of batches that cannot grow.
+                    self._loop.call_soon(self._seal_all)
 
     def _add(self, body: bytes, envelope: Envelope, is_awaited: bool) -> BatchPosition:
         """Add a message to its partition's open batch."""
@@ -562,6 +547,7 @@ class Producer:
         warn_if_any_never_due(self._info, messages, self._clock.wall())
         batches: list[OutgoingBatch] = []
         positions: list[list[int]] = []
+        refused_keys: dict[bytes, RaftqError] = {}
         partitions = PartitionChoice(len(self._send_queues), self._keyless, self._sticky)
         for plan in divide(messages, partitions, full):
             if plan.positions is not None:
@@ -570,6 +556,7 @@ class Producer:
                 self._sticky += 1
             batch = self._batch(messages.shared, full)
             batch.is_bounded = True
+            batch.refused_keys = refused_keys
             batch.fill(plan.messages, plan.size)
             batch.time = self._times.now()
             self._buffered += batch.size

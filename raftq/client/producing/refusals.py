@@ -1,12 +1,14 @@
-"""Finds the messages that are at fault when a node refuses a batch that several calls share.
+"""Finds the messages that are at fault when a node refuses a batch for its contents.
 
 A node refuses whole batches, and may do so by an option that the client has not yet learned.
 """
 
 from collections.abc import Sequence
+from copy import copy
 from typing import NamedTuple
 
-from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.producing.many import cut
+from raftq.client.producing.outgoing import OutgoingBatch, full_at
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, RaftqError
 
@@ -32,20 +34,46 @@ def is_refused_for_contents(batch: OutgoingBatch, error: RaftqError, queue: Queu
 
 
 def divide_refused(batch: OutgoingBatch, error: RaftqError, queue: QueueInfo) -> list[BatchPart]:
-    """Separate the messages that break the queue's known options. If none does, halve the batch."""
+    """Separate the messages that break the queue's known options. If none does, make smaller batches."""
     positions = range(len(batch.bodies))
-    at_fault: Sequence[int] = ()
+    if at_fault := _at_fault(batch, error, queue):
+        others = sorted(set(positions).difference(at_fault))
+        parts = [BatchPart(others, is_at_fault=False), BatchPart(at_fault, is_at_fault=True)]
+        return [part for part in parts if part.positions]
+    full = full_at(queue.config, len(queue.groups))
+    half = (len(positions) + 1) // 2
+    smaller = cut(batch.columns(), full._replace(messages=min(full.messages, half)))
+    return [BatchPart(range(start, stop), is_at_fault=False) for start, stop, _ in smaller]
+
+
+def _at_fault(batch: OutgoingBatch, error: RaftqError, queue: QueueInfo) -> Sequence[int]:
+    """Return the positions of the messages that are known to be at fault."""
+    if len(batch.bodies) == 1:
+        return [0]
+    if isinstance(error, QueueFull):
+        return []
     if isinstance(error, MessageTooLarge):
         limit = queue.max_message_bytes
-        at_fault = [at for at, body in enumerate(batch.bodies) if len(body) > limit]
-    elif isinstance(error, InvalidArgument):
-        if queue.config.get("priorities", 1) == 1:
-            at_fault = [at for at, priority in enumerate(batch.priorities or ()) if priority]
-        at_fault = at_fault or positions  # They share every other option that a queue may refuse.
-    if not at_fault:
-        middle = len(positions) // 2
-        halves = (positions[:middle], positions[middle:])
-        return [BatchPart(half, is_at_fault=False) for half in halves]
-    others = sorted(set(positions).difference(at_fault))
-    parts = [BatchPart(others, is_at_fault=False), BatchPart(at_fault, is_at_fault=True)]
-    return [part for part in parts if part.positions]
+        return [at for at, body in enumerate(batch.bodies) if len(body) > limit]
+    prioritized = [at for at, priority in enumerate(batch.priorities or ()) if priority]
+    if prioritized and queue.config.get("priorities", 1) == 1:
+        return prioritized
+    # A full key index refuses new keys, which only the node can tell from others. Finding them takes
+    # requests for each one, so without a fixed deadline a bulk load would take hours to fail.
+    if queue.indexes_keys and batch.is_bounded and len(set(batch.keys or ())) > 1:
+        return []
+    return range(len(batch.bodies))  # They share every other option that a queue may refuse.
+
+
+def hold_back_keys(batch: OutgoingBatch, error: RaftqError) -> None:
+    """Record a refused batch's keys, or later messages of the same call would overtake those that it has."""
+    if batch.refused_keys is not None:
+        batch.refused_keys.update(dict.fromkeys(filter(None, batch.keys or ()), error))
+
+
+def check_not_held_back(batch: OutgoingBatch) -> None:
+    """Raise the error of a refused batch of the same call, if the two have a key in common."""
+    refused = batch.refused_keys or {}
+    for key in batch.keys or ():
+        if key in refused:
+            raise copy(refused[key])

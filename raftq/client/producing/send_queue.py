@@ -27,8 +27,8 @@ producer starts a new epoch (`ProducerIdentity.renew`) and learns the last seque
 to it are resent unchanged, to get their offsets, and the rest are renumbered. A gap thus costs a
 delay and no error, unless the server has evicted the idle producer: then the outcome is unknown.
 
-A batch that several calls share is split if it is refused for its contents (`refusals.py`). A new epoch first
-proves that it is not in the log, and that no later batch has overtaken it.
+A batch is split if several calls share it and it is refused for its contents, or if it exceeds a lowered limit
+(`refusals.py`). A new epoch first proves that it is not in the log, and that no later batch has overtaken it.
 
 A send queue that is refused backs off (`transport/send_backoff.py`), so that its bodies do not cross the
 network again and again, and their outcomes are known:
@@ -61,7 +61,12 @@ from raftq.batch import read_header
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.identity import ProducerIdentity
 from raftq.client.producing.outgoing import OutgoingBatch
-from raftq.client.producing.refusals import divide_refused, is_refused_for_contents
+from raftq.client.producing.refusals import (
+    check_not_held_back,
+    divide_refused,
+    hold_back_keys,
+    is_refused_for_contents,
+)
 from raftq.client.producing.response_time import ResponseTime
 from raftq.client.transport.admission import PendingWrite, is_over_limit, leader_timeout_us
 from raftq.client.transport.borrowed_connection import BorrowedConnection, ReturnedConnection
@@ -300,8 +305,11 @@ class SendQueue:
         batch.producer, batch.epoch = identity.producer, identity.epoch
         batch.sequence = identity.next_sequence + batch.gap  # A writer may skip numbers on purpose.
         try:
+            if batch.refused_keys:
+                check_not_held_back(batch)
             batch.encode(self._queue, self.partition, self.compression)
         except RaftqError as error:
+            hold_back_keys(batch, error)
             # No number was used: the next batch gets this one.
             self._fail(batch, error)
             return False
@@ -512,7 +520,7 @@ class SendQueue:
     # --- Responses ---------------------------------------------------------------------------
 
     def _on_response(self, batch: OutgoingBatch, generation: int, reply: Frame | WireError) -> None:
-        if batch.is_done:
+        if batch.is_done or batch.parts:
             return
         if generation in batch.unanswered:
             batch.unanswered.remove(generation)
@@ -571,12 +579,7 @@ class SendQueue:
             self._renew = self._renew or batch is self._outstanding[0]
             self._recover(error)
         elif isinstance(error, RaftqError) and self._may_be_one_calls_fault(batch, error):
-            if not batch.is_shared or len(batch.bodies) == 1 or batch.refusal is not None:
-                self._give_up(batch, error)
-                return
-            batch.refusal = error
-            self._renew = True
-            self._recover(None)
+            self._refused_for_contents(batch, error)
         elif isinstance(error, NotLeader | Moved) or error.retriable:
             self._backoff.body_refused(error, size=len(batch.data), sent_at=batch.sent_us)
             if lacks_capacity(error):
@@ -590,19 +593,35 @@ class SendQueue:
         is_of_calls = batch.is_shared or batch.is_bounded  # A `PartitionWriter` has no others.
         return is_of_calls and is_refused_for_contents(batch, error, self._identity.known_queue())
 
+    def _refused_for_contents(self, batch: OutgoingBatch, error: RaftqError) -> None:
+        self._tries = (
+            0  # Growing pauses after a run of such batches would time out those behind it.
+        )
+        has_several_calls = batch.is_shared and len(batch.bodies) > 1
+        is_in_log = batch.epoch != self._identity.epoch  # Older nodes refuse even a retry.
+        if is_in_log or not (has_several_calls or isinstance(error, QueueFull)):
+            hold_back_keys(batch, error)
+            self._give_up(batch, error)
+            return
+        batch.refusal = error
+        self._renew = True
+        self._recover(None)
+
     def _queue_again(self, batch: OutgoingBatch) -> None:
         """Put a batch that is not in the log at the front, without the messages for which it was refused."""
-        batch.unsent()
         refusal = batch.refusal
-        if refusal is None:
+        batch.unsent()
+        if refusal is None or not self._may_be_one_calls_fault(batch, refusal):
             self._queued.appendleft(batch)
             return
-        parts = divide_refused(batch, refusal, self._identity.known_queue())
-        split = [(batch.split_off(part.positions), part.is_at_fault) for part in parts]
-        self._queued.extendleft(part for part, is_at_fault in reversed(split) if not is_at_fault)
-        for part, is_at_fault in split:
-            if is_at_fault:
+        plans = divide_refused(batch, refusal, self._identity.known_queue())
+        parts = batch.split([plan.positions for plan in plans])
+        for plan, part in zip(reversed(plans), reversed(parts), strict=True):
+            if plan.is_at_fault:
+                hold_back_keys(part, refusal)
                 self._fail(part, refusal)
+            else:
+                self._queued.appendleft(part)
 
     def _end(self, error: RaftqError) -> None:
         self._owner.ended(error)
@@ -726,6 +745,9 @@ class SendQueue:
 
     async def _reach(self) -> None:
         if self._renew:
+            if any(isinstance(batch.refusal, QueueFull) for batch in self._outstanding):
+                # If the limit has been raised, the batch only has to wait for space.
+                await self._identity.refresh_queue(self._left_seconds())
             await self._identity.renew(self._left_seconds())
             self._renew = False
             self._sort_outstanding(self._identity.next_sequence - 1)
