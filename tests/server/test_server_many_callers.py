@@ -127,6 +127,30 @@ def test_long_polls_survive_the_refusal_of_further_connections(world, connection
     world.carry_out(scenario)
 
 
+@pytest.mark.parametrize(("waiters", "seconds"), [(3, 0.2), (12, 4)])
+@pytest.mark.parametrize("wait", [wait_in_receive, wait_in_consumer, wait_in_reader])
+@pytest.mark.usefixtures("connections")
+def test_long_polls_share_the_only_connection_that_is_allowed(
+    world, monkeypatch, wait, waiters, seconds
+):
+    async def refuse(*_):
+        raise Busy("too many connections")
+
+    async def scenario(client):
+        waiting = await start_waiting(client, wait_in_receive, waiters)
+        monkeypatch.setattr(pool, "open_connection", refuse)
+        await asyncio.sleep(0.5)
+        latest = asyncio.create_task(wait(client, "busy"))
+        await asyncio.sleep(7)
+        async with asyncio.timeout(seconds):
+            await client.send("busy", b"hello")
+            assert await latest
+        assert not any(task.done() for task in waiting)
+        await cancel_all(waiting)
+
+    world.carry_out(scenario)
+
+
 @pytest.mark.parametrize("lost", [0, 1], ids=["main", "overflow"])
 def test_long_polls_survive_the_loss_of_a_connection(world, connections, lost):
     async def scenario(client):

@@ -253,6 +253,14 @@ class Connection(asyncio.BufferedProtocol):
                 self._write(vectors)
                 self.expect_promptly(stream)
 
+    def rotate_long_polls(self) -> None:
+        """End one of the oldest long polls for each that is held back. Their senders renew them."""
+        quota = self.quotas["long poll"]
+        streams = [stream for stream, its in self._quota_of_stream.items() if its is quota]
+        written = [stream for stream in streams if stream not in quota.held]
+        for stream in written[: len(quota.held)]:
+            self.cancel(stream)
+
     def _withdraw(self, stream: int) -> bool:
         """Forget a request if it is still held back, and return whether it was."""
         if self._quota_of_stream[stream].held.pop(stream, None) is None:

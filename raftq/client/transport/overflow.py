@@ -6,8 +6,8 @@ Rules:
 
 1. An overflow connection carries only long polls that need no session. It closes once it is idle, and
    with the main connection.
-2. If the node refuses one, long polls queue on the main connection for `REFUSED_SECONDS`. They are then
-   late, but neither fail nor flood the node with logins.
+2. If the node refuses one, long polls use the main connection for `REFUSED_SECONDS`, so that they neither fail nor
+   flood the node with logins. They get its spare streams, and take turns if those are too few.
 """
 
 import asyncio
@@ -15,11 +15,13 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from raftq.client.transport.connection import Connection
+from raftq.client.transport.stream_quotas import favor_long_polls
 from raftq.client.transport.wait_queue import WaitQueue
 from raftq.errors import RaftqError
 from raftq.limits import MAX_STREAMS
 
 REFUSED_SECONDS: Final = 1.0
+_TURN_SECONDS: Final = 1.0
 
 
 class OverflowConnections:
@@ -33,6 +35,7 @@ class OverflowConnections:
         self._waiters = WaitQueue()
         self._opening: asyncio.Task[None] | None = None
         self._refused_until = self._loop.time()
+        self._turn_timer: asyncio.TimerHandle | None = None
 
     async def get(self, seconds: float) -> Connection:
         """Return a connection that takes a long poll now, or the main one if none is found in `seconds`."""
@@ -47,7 +50,15 @@ class OverflowConnections:
                 self._opening = self._loop.create_task(self._open())
             if not await self._waiters.wait(until - self._loop.time()):
                 break
+        if self._turn_timer is None:
+            self._turn_timer = self._loop.call_later(_TURN_SECONDS, self._end_turn)
         return self._main
+
+    def _end_turn(self) -> None:
+        self._turn_timer = None
+        if self._main.is_open and self._main.quotas["long poll"].held:
+            self._main.rotate_long_polls()
+            self._turn_timer = self._loop.call_later(_TURN_SECONDS, self._end_turn)
 
     async def _open(self) -> None:
         while self._waiters:
@@ -55,6 +66,7 @@ class OverflowConnections:
                 connection = await self._dial()
             except RaftqError:
                 self._refused_until = self._loop.time() + REFUSED_SECONDS
+                favor_long_polls(self._main.quotas)
                 self._waiters.wake(len(self._waiters))
                 return
             connection.close_when_idle = True
@@ -66,6 +78,8 @@ class OverflowConnections:
         """Call this once the main connection is closed."""
         if self._opening is not None:
             self._opening.cancel()
+        if self._turn_timer is not None:
+            self._turn_timer.cancel()
         for connection in self.connections:
             connection.abort()
         self._waiters.wake(len(self._waiters))

@@ -35,3 +35,11 @@ class StreamQuota:
         self.free = STREAMS_PER_CLASS
         self.held = OrderedDict[int, list[Buffer]]()
         """By stream, the frames that are held back, oldest first."""
+
+
+def favor_long_polls(quotas: dict[RequestClass, StreamQuota]) -> None:
+    """Give long polls the streams that other classes can spare. Fetches keep theirs, which credits would fill."""
+    for quota in (quotas["write"], quotas["control"]):
+        spare = max(quota.free - STREAMS_PER_CLASS // 4, 0)
+        quota.free -= spare
+        quotas["long poll"].free += spare
