@@ -5,8 +5,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 from fake_server import K, run
-from support.server_world import World
+from support.server_world import CLIENT_PORT, World
 
+from raftq import AsyncClient
 from raftq.errors import SessionExpired, StaleReceipt, TransactionAborted
 
 TIMEOUT = 6.0
@@ -299,3 +300,61 @@ def test_an_election_loses_nothing(fault):
 
     with World("n1", "n2", "n3") as world:
         world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("delay", [2, 4])
+def test_a_response_that_was_held_up_does_not_hide_a_loss(delay):
+    async def scenario(cluster):
+        async with filled(cluster) as client, cluster.client() as other:
+            cluster.n1.delay[K.RECEIVE] = delay
+            [message] = await client.receive("q", visibility_timeout=3)
+            cluster.n1.delay.clear()
+            await asyncio.sleep(2)
+            cluster.groups[1].tick()
+            assert message.is_lost == bool(await other.receive("q")) == (delay > 3)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("timeout", [2, 20])
+def test_a_waiting_receive_follows_a_changed_timeout(timeout):
+    async def scenario(client):
+        await client.create_queue("q", visibility_timeout=TIMEOUT)
+        receiving = asyncio.create_task(client.receive("q", wait=10))
+        await asyncio.sleep(3)
+        async with AsyncClient(
+            f"raftq://n1:{CLIENT_PORT}", outside=world.client_environment
+        ) as other:
+            await other.update_queue("q", visibility_timeout=timeout)
+            await asyncio.sleep(1)
+            await other.send("q", b"x")
+        assert await seconds_until_lost(*await receiving) == timeout
+
+    with World("n1") as world:
+        world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("skew_us", [-100_000_000, 100_000_000])
+def test_a_wrong_clock_loses_nothing(skew_us):
+    async def scenario(cluster):
+        async with filled(cluster, 2) as client:
+            session = client._sessions.of(1)
+            session.clock_skew_us = skew_us
+            for delay in (2, 0):
+                cluster.n1.delay[K.RECEIVE] = delay
+                assert await seconds_until_lost(*await client.receive("q")) == TIMEOUT
+            assert abs(session.clock_skew_us) < 100_000
+
+    run(scenario)
+
+
+def test_a_message_that_its_closing_consumer_nacks_is_lost():
+    async def scenario(cluster):
+        async with filled(cluster) as client:
+            with pytest.raises(KeyError):  # noqa: PT012
+                async with client.consumer("q") as consumer:
+                    message = await anext(consumer)
+                    raise KeyError
+            assert message.is_lost
+
+    run(scenario)

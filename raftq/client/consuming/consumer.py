@@ -293,6 +293,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                 await self._requeue_skipped()
                 if failure is not None and self._unacked.count == 1:
                     reason = sendable(str(failure) or type(failure).__name__)
+                    [ranges] = self._unacked.ranges().values()
+                    record_losses(self._unacked.within(ranges), "its consumer has nacked it")
                     await self._settling.settle(self._unacked.runs(), NACK, reason=reason)
         except (RaftqError, TimeoutError):
             pass  # The visibility timeout requeues them.

@@ -35,6 +35,7 @@ from functools import partial
 from typing import Any, Final, Generic
 
 from raftq.client.consuming.expected_filter import ExpectedFilter
+from raftq.client.consuming.first_deadline import check_first_deadline
 from raftq.client.consuming.flow import ConsumerDemand, PreferredGroup, ReceiveFlow
 from raftq.client.consuming.foreign import ForeignBulkAck, existing_subscriptions, take_markers
 from raftq.client.consuming.group_turns import FairGroupOrder
@@ -556,6 +557,7 @@ class Receiver(Generic[AnyMessage]):
         deadline.before_retry = (
             None if self._relayed else partial(self._check_placement, self._info)
         )
+        requested_at = self._router.outside.clock.monotonic()
         try:
             session, reply = await self._fetch(group, request, deadline, credit)
         finally:
@@ -576,6 +578,8 @@ class Receiver(Generic[AnyMessage]):
             )
             if not found and unread.keys() == {""}:
                 raise ProtocolError("messages were delivered without a batch")
+            if found and session and not prefetch:
+                await self._check_deadline(found, reply, requested_at, visibility_us=visibility_us)
             if addressees := take_markers(found):
                 found = await self._without_foreign(found, addressees, visibility_us, deadline)
             if self._info.is_encrypted or (
@@ -596,6 +600,28 @@ class Receiver(Generic[AnyMessage]):
         if found and self._is_fair:
             self.turns.served(group)
         return found
+
+    async def _check_deadline(
+        self,
+        found: list[AnyMessage],
+        reply: requests.Delivered,
+        requested_at: int,
+        *,
+        visibility_us: int,
+    ) -> None:
+        try:
+            await check_first_deadline(
+                self._router,
+                self._sessions,
+                found,
+                requested_at=requested_at,
+                log_deadline_us=reply.deliveries[0].deadline,
+                timeout_us=self._timeout_us(visibility_us),
+                is_queue_timeout=not visibility_us,
+            )
+        except asyncio.CancelledError:
+            requeue(self._sessions, {found[0].source.target: reply.items()})
+            raise
 
     async def _checked(self, found: list[AnyMessage], expected: ExpectedFilter) -> list[AnyMessage]:
         """Return the messages, or requeue them if the cluster cannot confirm a changed filter now.

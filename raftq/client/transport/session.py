@@ -117,6 +117,8 @@ class GroupSession:
         self.id = SessionId(0)
         """0 until it is opened."""
         self.owner = DeliveryOwner(router.outside.clock.monotonic)
+        self.clock_skew_us = 0
+        """How far the group's log time is ahead of this machine's wall clock, as far as known."""
         self.former_ids = deque[SessionId](maxlen=FORMER_SESSIONS_MAX)
         self.credits = SessionCredits(client_credits)
         self.failed_receives = 0
