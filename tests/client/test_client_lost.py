@@ -358,3 +358,16 @@ def test_a_message_that_its_closing_consumer_nacks_is_lost():
             assert message.is_lost
 
     run(scenario)
+
+
+def test_a_burst_of_acks_does_not_hold_up_extensions():
+    async def scenario(cluster):
+        async with filled(cluster, 801) as client, client.consumer("q", prefetch=1) as consumer:
+            message = await anext(consumer)
+            others = await client.receive("q", max_messages=800, visibility_timeout=100)
+            cluster.n1.delay[K.SETTLE] = 0.8
+            async with message.cancel_if_lost():
+                await asyncio.gather(*map(client.ack, others))
+            assert now() > TIMEOUT
+
+    run(scenario)

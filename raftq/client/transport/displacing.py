@@ -24,7 +24,7 @@ class Displaced(Exception):
 class SentReceives:
     """The receives of one session that await their responses. Long polls are limited by `credit.py` instead."""
 
-    def __init__(self, last_number: Callable[[], int], blocked_acks: WaitQueue) -> None:
+    def __init__(self, last_number: Callable[[], int], blocked_acks: tuple[WaitQueue, ...]) -> None:
         self._last_number = last_number
         self._cancels: dict[int, Callable[[], None]] = {}
         """By command number, the function that cancels each receive that has not been displaced."""
@@ -47,13 +47,13 @@ class SentReceives:
             self._timer = asyncio.get_running_loop().call_later(GRACE_SECONDS, self._displace)
 
     def stop_if_unblocked(self) -> None:
-        if self._timer is not None and not self._blocked_acks:
+        if self._timer is not None and not any(self._blocked_acks):
             self._timer.cancel()
             self._timer = None
 
     def _displace(self) -> None:
         self._timer = None
-        if not self._blocked_acks:
+        if not any(self._blocked_acks):
             return
         self.displace_later()
         newest = self._last_number() - AGE_MAX

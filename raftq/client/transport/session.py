@@ -28,7 +28,8 @@ Rules:
    could still succeed. If there may be such an attempt, the session attaches again, which fences it, and
    retries once more. A refusal can be a verdict only if the group first looks for earlier attempts.
 10. A receive that holds up an ack gives up its number, and starts again (`displacing.py`).
-11. A freed number wakes one command. Receives and writes take turns, so that neither waits for all of the others.
+11. A freed number wakes one command. Receives, extensions and other writes take turns. Otherwise a burst of
+    one kind would hold up the others, and deliveries would expire.
 """
 
 import asyncio
@@ -135,8 +136,10 @@ class GroupSession:
         """The outstanding receives, by number."""
         self._waiting_receives = WaitQueue()
         self._waiting_writes = WaitQueue()
-        self._sent_receives = SentReceives(lambda: self._number, self._waiting_writes)
-        self._turns = deque((self._waiting_writes, self._waiting_receives))
+        self._waiting_extensions = WaitQueue()
+        settles = (self._waiting_writes, self._waiting_extensions)
+        self._sent_receives = SentReceives(lambda: self._number, settles)
+        self._turns = deque((*settles, self._waiting_receives))
         """The commands that wait for a number. The first queue gets the next one."""
         self._highest = 0
         self._seen: dict[int, None] = {}
@@ -199,7 +202,9 @@ class GroupSession:
         late = (sample.queue, sample.subscription)
         while True:
             try:
-                reply = await self.command(make, self._delivered, deadline, late, credit)
+                reply = await self.command(
+                    make, self._delivered, deadline, late, credit, waiting=self._waiting_receives
+                )
             except Displaced:
                 await asyncio.sleep(0)  # The commands that waited take their numbers first.
             except SessionExpired as error:
@@ -254,6 +259,7 @@ class GroupSession:
     ) -> list[SettleItem]:
         """Ack, nack or extend, and return the stale ranges."""
         stale: list[SettleItem] = []
+        waiting = self._waiting_extensions if action == requests.EXTEND else None
         for begin in range(0, len(items), MAX_ACK_RANGES):
             some = tuple(items[begin : begin + MAX_ACK_RANGES])
             if session not in (self.id, ANY_SESSION):
@@ -268,7 +274,7 @@ class GroupSession:
                 return FrameKind.SETTLE, requests.encode_settle(request)
 
             try:
-                stale += await self.command(make, _stale_items, deadline, None)
+                stale += await self.command(make, _stale_items, deadline, None, waiting=waiting)
             except SessionExpired:
                 stale += some
         return stale
@@ -282,6 +288,7 @@ class GroupSession:
         credit: ReceiveCredit | None = None,
         write: PendingWrite | None = None,
         verdicts: tuple[type[RaftqError], ...] = (),
+        waiting: WaitQueue | None = None,
     ) -> Result:
         """Run one numbered command, retrying until it gets a response.
 
@@ -289,6 +296,7 @@ class GroupSession:
         `late` is the queue and subscription of a receive, for requeueing a late delivery.
         `write` describes the messages of a transaction, which may have to wait for admission.
         `verdicts` are the refusals that end the command as not applied (rule 9).
+        `waiting` is where it waits for a number, if not among the writes (rule 11).
 
         Raises: SessionExpired (the session is replaced), Moved or Displaced (only a receive), RaftqError.
         """
@@ -308,7 +316,7 @@ class GroupSession:
                     else:
                         connection = await self._attached(deadline)
                     if not number:
-                        number = await self._reserve(deadline, is_receive=late is not None)
+                        number = await self._reserve(deadline, waiting)
                         session = self.id
                         if credit is not None:
                             credit.number = number
@@ -593,15 +601,16 @@ class GroupSession:
         """Return how many numbers are in the window, and neither used nor kept for a woken command."""
         following = self._number + 1
         used = following - next(iter(self._outstanding), following)
-        return SESSION_REPLIES - used - self._waiting_receives.woken - self._waiting_writes.woken
+        first, second, third = self._turns
+        return SESSION_REPLIES - used - first.woken - second.woken - third.woken
 
-    async def _reserve(self, deadline: RetryDeadline, *, is_receive: bool) -> int:
+    async def _reserve(self, deadline: RetryDeadline, waiting: WaitQueue | None) -> int:
         """Return the next number, or 0 if the session must attach again first. Raises: Timeout (not_applied)."""
         while self._free_numbers() <= 0:
             if self._is_stuck():
                 return 0
-            waiting = self._waiting_receives if is_receive else self._waiting_writes
-            if not is_receive:
+            waiting = self._waiting_writes if waiting is None else waiting
+            if waiting is not self._waiting_receives:
                 self._sent_receives.displace_later()
             if not await waiting.wait(deadline.left() + _LOCK_GRACE_SECONDS):
                 problem = f"group {self.group} has not responded to this client's earlier requests"
