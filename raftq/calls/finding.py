@@ -118,9 +118,8 @@ class JobFinder:
             return await self.details_of_job(job)
         if details := _remembered(call_id, records):
             return details
-        require_complete(
-            await self._queue_names()
-        )  # The job may be in a queue that was not listed.
+        # The job may be in a queue that was not listed.
+        require_complete(await self._queue_names())
         raise JobNotFound(
             f"no job with the id {call_id!r} is unfinished, dead or recent, or has a result in the cluster"
         )

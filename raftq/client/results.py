@@ -23,7 +23,7 @@ _Item = TypeVar("_Item")
 
 
 class Listing(list[_Item]):
-    """A list from the cluster's metadata.
+    """A list from the cluster's metadata. A copy or pickle of a complete one is a plain list.
 
     Attributes:
         possibly_incomplete: No node could confirm that its metadata is current, so the list may lack
@@ -33,6 +33,12 @@ class Listing(list[_Item]):
     def __init__(self, items: Iterable[_Item] = (), *, possibly_incomplete: bool = False) -> None:
         super().__init__(items)
         self.possibly_incomplete = possibly_incomplete
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle or copy a complete listing as a plain list, which earlier releases can load."""
+        if self.possibly_incomplete:
+            return Listing, (list(self),), vars(self)
+        return list, (list(self),)
 
     def add_page(self, items: Iterable[_Item], page: Freshness) -> None:
         """Internal: append the items of a node's response."""

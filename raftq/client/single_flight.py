@@ -16,7 +16,7 @@ from functools import partial
 from typing import Generic, TypeVar
 
 from raftq.client.sharing import own_copy
-from raftq.errors import RaftqError
+from raftq.errors import RaftqError, Timeout
 
 Result = TypeVar("Result")
 
@@ -63,17 +63,27 @@ class SingleFlight(Generic[Result]):
         self._running: dict[Hashable, _SharedWork[Result]] = {}
 
     async def run(
-        self, key: Hashable, work: Callable[[], Awaitable[Result]], *, seconds: float
+        self,
+        key: Hashable,
+        work: Callable[[], Awaitable[Result]],
+        *,
+        seconds: float,
+        accepts_older: bool = True,
     ) -> Result:
-        """Return the result of `work`, or of the key's work in progress. `seconds` is the caller's timeout."""
+        """Return the result of `work`, or of the key's work in progress. `seconds` is the caller's timeout.
+
+        Without `accepts_older`, only work that begins after this call counts, so it sees every earlier change.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
         shared = self._join((loop, key), work)
+        if shared.has_begun and not accepts_older:
+            shared = self._start((loop, key), work)
         if not shared.has_begun:
             return await shared.wait()
         try:
             return await shared.wait()
-        except RaftqError:
+        except RaftqError as older_error:
             limit = asyncio.timeout_at(deadline)
             try:
                 async with limit:
@@ -81,13 +91,19 @@ class SingleFlight(Generic[Result]):
             except TimeoutError:
                 if not limit.expired():
                     raise
-            raise
+            if older_error.retriable:
+                raise
+            raise Timeout(f"no response within {seconds:g} s", outcome="not_applied") from None
 
     def _join(self, key: Hashable, work: Callable[[], Awaitable[Result]]) -> _SharedWork[Result]:
         shared = self._running.get(key)
         if shared is None or shared.task.done() or shared.task.cancelling():
-            shared = self._running[key] = _SharedWork(work)
-            shared.task.add_done_callback(partial(self._on_end, key, shared))
+            return self._start(key, work)
+        return shared
+
+    def _start(self, key: Hashable, work: Callable[[], Awaitable[Result]]) -> _SharedWork[Result]:
+        shared = self._running[key] = _SharedWork(work)
+        shared.task.add_done_callback(partial(self._on_end, key, shared))
         return shared
 
     def _on_end(self, key: Hashable, shared: _SharedWork[Result], _: object) -> None:

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftq.client.single_flight import SingleFlight
-from raftq.errors import QueueNotFound
+from raftq.errors import QueueNotFound, Timeout
 
 
 class Lookup:
@@ -54,8 +54,8 @@ def test_a_late_caller_tries_again_within_its_own_timeout():
         lookup = Lookup()
         first, late, impatient = [await lookup.call(seconds) for seconds in (60, 60, 0)]
         lookup.results.put_nowait(QueueNotFound())
-        for task in first, impatient:
-            with pytest.raises(QueueNotFound):
+        for task, error in (first, QueueNotFound), (impatient, Timeout):
+            with pytest.raises(error):
                 await task
         lookup.results.put_nowait("created")
         assert (await late, lookup.runs) == ("created", 2)

@@ -1,13 +1,14 @@
 """A node whose metadata may be stale neither denies that a queue exists nor calls a list complete."""
 
 import asyncio
+import pickle
 
 import pytest
 from support.server_world import CLIENT_PORT, NAMES, World
 
 from raftq.client.client import AsyncClient
 from raftq.client.queue_lookup import may_exist
-from raftq.client.results import require_complete
+from raftq.client.results import Listing, require_complete
 from raftq.client.transport.routing import Router
 from raftq.errors import AccessDenied, NoQuorum, QueueNotFound, RaftqError
 from raftq.wire import operations as ops
@@ -200,7 +201,71 @@ def test_known_queues_work_while_only_the_metadata_has_no_quorum(world, leader, 
         run_at(world, name, scenario, timeout=2)
 
 
-def test_concurrent_listings_share_confirmations(world, follower, monkeypatch):
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_short_timeouts_work_from_the_start_of_an_outage(world, follower, is_restarted):
+    world.isolate(follower)
+    for name in NAMES:
+        if name != follower or is_restarted:
+            world.kill(name)
+    if is_restarted:
+        world.start(follower)
+        world.run(0.2)
+
+    async def scenario(client):
+        assert (await client._router.queue("reused", client.timeout)).name == "reused"
+        assert (await client.list_queues()).possibly_incomplete
+
+    for timeout in 0.2, 0.5, 1:
+        run_at(world, follower, scenario, timeout=timeout)
+
+
+def test_a_pickled_listing_needs_this_release_only_for_its_mark():
+    assert b"raftq" not in pickle.dumps(Listing([1]))
+    marked = pickle.loads(pickle.dumps(Listing([1], possibly_incomplete=True)))
+    assert (marked, marked.possibly_incomplete) == ([1], True)
+
+
+def test_another_field_called_unconfirmed_is_no_mark(world, leader):
+    async def scenario(client):
+        await client._router.learn_nodes(5)
+        asked = []
+
+        async def control(connection, *_, **__):
+            asked.append(connection.node)
+            return {"unconfirmed": ["east"]}
+
+        client._router._control = control
+        await client._call(ops.SHARD_STATE())
+        assert asked == [leader]
+
+    run_at(world, leader, scenario)
+
+
+@pytest.mark.parametrize("delays", [(2, 3), (3, 0)])
+def test_the_newer_of_two_overlapping_refreshes_counts(world, leader, delays):
+    async def scenario(client):
+        router, call, pauses = client._router, client._router.call, list(delays)
+        await router.queue("reused", 5)
+
+        async def with_slow_responses(*arguments):
+            reply = await call(*arguments)
+            await asyncio.sleep(pauses.pop(0) if pauses else 0)
+            return reply
+
+        router.call = with_slow_responses
+        router.refresh_soon("reused")
+        await asyncio.sleep(0.5)
+        await call(ops.UPDATE_QUEUE(name="reused", config={"max_message_bytes": 2_000}), 5)
+        assert (await router.queue("reused", 5, refresh=True)).max_message_bytes == 2_000
+        await asyncio.sleep(3)
+        assert router.known("reused").max_message_bytes == 2_000
+
+    run_at(world, leader, scenario)
+
+
+def test_listings_share_confirmations_and_background_refreshes_need_none(
+    world, follower, monkeypatch
+):
     calls, operations = world.nodes[follower].calls, []
     send = calls.send
 
@@ -208,7 +273,14 @@ def test_concurrent_listings_share_confirmations(world, follower, monkeypatch):
         operations.append(fields["do"])
         send(fields, *arguments, **options)
 
+    async def refresh(client):
+        client._router.refresh_soon("reused")
+        await asyncio.sleep(1)
+        assert client._router.known("reused")
+
     monkeypatch.setattr(calls, "send", recording)
+    run_at(world, follower, refresh)
+    assert "metadata_version" not in operations
     run_at(
         world, follower, lambda client: asyncio.gather(*(client.list_queues() for _ in range(200)))
     )

@@ -7,7 +7,6 @@
 - `watchdog`, `timeouts`: detect a dead node, with limits that adapt to a slow network.
 - `borrowed_connection`: lends an idle connection to the threads of a blocking client.
 - `routing`, `leaders`, `queue_info`: `Router` and its cached metadata. `discovery`: when it is polled.
-- `shared_lookups`: lets concurrent lookups of a queue share a request.
 - `session`: numbered commands. `retry`: deadlines and backoff. `paging`: paged responses.
 - `credit`, `in_transit`, `response`: limit long polls, extend slow deliveries, and resume their receivers.
 - `send_backoff`: when a sender that was refused may send again.

@@ -311,16 +311,23 @@ class Connection(asyncio.BufferedProtocol):
         is_patient: bool = False,
         request_class: RequestClass | None = None,
         wait: float = 0,
+        cancels_halfway: bool = False,
     ) -> Frame:
         """Send one request and wait for its reply, for at most `seconds` (rule 5).
 
         They include `wait`, the seconds in which no response is expected.
         If they end first, a receive or read is cancelled, and so is any other fetch.
+        With `cancels_halfway`, the node is asked to respond with what it has while there is still time.
 
         Raises: Timeout (unknown), ConnectionFailed, NotLeader, Moved, or the error that came back.
         """
         future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
         stream = self.send(kind, parts, partial(resolve, future), request_class)
+        if cancels_halfway:
+            # After the response, the stream may belong to another request.
+            timer = self._loop.call_later(
+                seconds / 2, lambda: None if future.done() else self.cancel(stream)
+            )
         try:
             attempt = ResponseWait(self, future, seconds - wait, wait=wait, is_patient=is_patient)
             return await attempt.response(is_timed=kind != FrameKind.READ)
@@ -329,6 +336,8 @@ class Connection(asyncio.BufferedProtocol):
                 raise  # The node's own Timeout, which is a TimeoutError as well.
             raise Timeout(f"{self.node} at {self.address} did not respond in time") from error
         finally:
+            if cancels_halfway:
+                timer.cancel()
             is_in_flight = stream in self._callbacks and not self._withdraw(stream)
             if is_in_flight and (request_class == "fetch" or kind in CANCELLABLE):
                 self.cancel(stream)
@@ -346,6 +355,7 @@ class Connection(asyncio.BufferedProtocol):
             seconds,
             is_patient=is_patient,
             request_class="fetch" if is_lease else "control",
+            cancels_halfway=values["do"] in ops.CONFIRMED_READS and not values.get("fresh"),
         )
         return cast("ops.Reply", cbor.decode(frame.body, max_bytes=MAX_ANSWER_BYTES))
 

@@ -12,12 +12,14 @@ goes back to an older one that a lagging node reports.
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftq.backoff import Backoff
 from raftq.client.encryption import Keyring, Keys
 from raftq.client.ledger import LedgerWriter
 from raftq.client.ports import SECOND_US, Outside
+from raftq.client.single_flight import SingleFlight
 from raftq.client.transport.admission import AdmissionRequester, is_overload
 from raftq.client.transport.connection import Connection
 from raftq.client.transport.kept_leases import KeptLeases
@@ -25,7 +27,6 @@ from raftq.client.transport.leaders import LeaderCache
 from raftq.client.transport.pool import SLOW_SECONDS, ConnectionPool
 from raftq.client.transport.queue_info import QueueInfo, SubscriptionList, queue_info
 from raftq.client.transport.retry import RetryDeadline
-from raftq.client.transport.shared_lookups import SharedLookups
 from raftq.client.transport.url import Address, Servers
 from raftq.env import Network
 from raftq.env.network import is_wildcard
@@ -92,8 +93,11 @@ class Router(ConnectionPool):
         self._unchanged_lookups = 0
         self._lookup_timer: asyncio.TimerHandle | None = None
         self._lookups: dict[asyncio.Task[Any], None] = {}
-        self._from_any_node = SharedLookups(self, self._fetch_queue, self.in_background)
-        self._from_leader = SharedLookups(self, self._fetch_current_queue, self.in_background)
+        self._queue_lookups = SingleFlight[QueueInfo]()
+        self._joinable: dict[str, float] = {}
+        """By queue, the rounded timeout of a lookup in flight whose result may stand for a cache entry."""
+        self._queue_versions: dict[str, int] = {}
+        """The metadata version of each cache entry."""
         self._no_confirmation_until = 0
         self._queues_checked: dict[str, int] = {}
         self.queue_observers: dict[Callable[[QueueInfo], None], None] = {}
@@ -236,7 +240,8 @@ class Router(ConnectionPool):
         """Drop a queue's cached metadata, which turned out to be stale."""
         self._queues.pop(queue, None)
         self._queues_checked.pop(queue, None)
-        self._from_any_node.forget(queue)
+        self._queue_versions.pop(queue, None)
+        self._joinable.pop(queue, None)
 
     def free_queue(self, name: str, queue: QueueId) -> None:
         """Drop all that is cached of the queue with this id."""
@@ -283,29 +288,47 @@ class Router(ConnectionPool):
             await self.current_queue(name, min(seconds, self.allow(REFRESH_SECONDS)))
 
     def refresh_soon(self, queue: str) -> None:
-        """Refresh a cached queue in the background."""
+        """Refresh a cached queue in the background. That is frequent, so the node does not confirm it."""
         self._queues_checked[queue] = self.outside.clock.monotonic()
-        self.in_background(self._refresh_queue(queue, self.allow(REFRESH_SECONDS)))
+        fetch = self._fetch_queue(queue, self.allow(REFRESH_SECONDS), is_background=True)
+        self.in_background(fetch)
 
     async def _refresh_queue(self, name: str, seconds: float) -> None:
         # On failure, keep the cached entry; a request that uses it reports the error.
         with suppress(RaftqError):
-            await self._from_any_node.get(name, seconds)
+            await self._look_up(name, seconds, accepts_older=False)
 
-    async def _fetch_queue(self, name: str, seconds: float) -> QueueInfo:
+    async def _look_up(self, name: str, seconds: float, *, accepts_older: bool) -> QueueInfo:
+        """Fetch a queue from any node, in one request for all callers with about the same timeout."""
+        timeout = round(seconds, 1)
+
+        async def fetch() -> QueueInfo:
+            self._joinable[name] = timeout
+            try:
+                return await self._fetch_queue(name, seconds)
+            finally:
+                self._joinable.pop(name, None)
+
+        accepts_older = accepts_older and self._joinable.get(name) == timeout
+        return await self._queue_lookups.run(
+            (name, timeout), fetch, seconds=seconds, accepts_older=accepts_older
+        )
+
+    async def _fetch_queue(
+        self, name: str, seconds: float, *, is_background: bool = False
+    ) -> QueueInfo:
         before = self._queues.get(name)
-        reply = await self.call(ops.METADATA(queue=name), seconds)
+        request = ops.METADATA(queue=name, fresh=False if is_background else None)
+        reply = await self.call(request.without_nulls(), seconds)
         known = self._queues.get(name)
         found = _queue_in(reply, name)
-        # A late or stale response must not bring back the entry of a deleted queue. Ids ascend.
+        # A late or stale response must not bring back a deleted queue or former options.
         if known is None and before is not None:
             return found
-        if known is not None:
-            is_replaced = known is not before
-            is_former = found.id < known.id and (is_replaced or reply.get("unconfirmed"))
-            is_late_refresh = found.id == known.id and is_replaced and before is not None
-            if is_former or is_late_refresh:
-                return known
+        may_be_stale = is_background or known is not before or reply.get("unconfirmed")
+        is_older = reply.get("version", 0) < self._queue_versions.get(name, 0)
+        if known is not None and may_be_stale and is_older:
+            return known
         self._learn(reply)
         return self._queues[name]
 
@@ -328,7 +351,9 @@ class Router(ConnectionPool):
 
     async def current_queue(self, name: str, seconds: float) -> QueueInfo:
         """Fetch a queue's metadata with every change acknowledged before this call. It raises as `queue` does."""
-        return await self._from_leader.get(check_queue_name(name), seconds)
+        fetch = partial(self._fetch_current_queue, check_queue_name(name), seconds)
+        key = (name, round(seconds, 1), "from the leader")
+        return await self._queue_lookups.run(key, fetch, seconds=seconds, accepts_older=False)
 
     async def recent_queue(self, name: str, seconds: float) -> QueueInfo:
         """As `current_queue` if the metadata leader responds soon, and otherwise as `queue`."""
@@ -360,7 +385,7 @@ class Router(ConnectionPool):
             if self.outside.clock.monotonic() - self._queues_checked.get(name, 0) > QUEUE_CACHE_US:
                 self.refresh_soon(name)
             return known
-        return await self._from_any_node.get(check_queue_name(name), seconds, accepts_older=True)
+        return await self._look_up(check_queue_name(name), seconds, accepts_older=True)
 
     async def call(
         self,
@@ -385,7 +410,7 @@ class Router(ConnectionPool):
                 self.to_any(seconds) if group is None else self.to_leader(group, seconds)
             )
             reply = await self._control(connection, request, deadline.left(), is_patient=is_patient)
-            if reply.get("unconfirmed"):
+            if request["do"] in ops.CONFIRMED_READS and reply.get("unconfirmed"):
                 return await self._ask_others(connection, request, deadline.left() / 2) or reply
             return reply
 
@@ -406,22 +431,26 @@ class Router(ConnectionPool):
         async def ask(address: Address) -> ops.Reply:
             return await self._control(await self.to_address(address, seconds), request, seconds)
 
-        if len(self._addresses) <= 1:
-            await self._fetch_metadata(asked)
-        addresses = dict.fromkeys([*self.node_addresses(), *self._servers.addresses])
-        tasks = [start_task(ask(each)) for each in addresses if each != asked.address]
+        tasks: list[asyncio.Future[ops.Reply]] = []
         ended: asyncio.Queue[asyncio.Future[ops.Reply]] = asyncio.Queue()
-        for task in tasks:
-            task.add_done_callback(ended.put_nowait)
         try:
-            for _ in tasks:
-                task = await ended.get()
-                error = task.exception()
-                if isinstance(error, QueueNotFound):
-                    raise error
-                if error is None and not task.result().get("unconfirmed"):
-                    self._mark_leaderless(asked.address)
-                    return task.result()
+            async with asyncio.timeout(seconds):
+                if len(self._addresses) <= 1:
+                    await self._fetch_metadata(asked)
+                addresses = dict.fromkeys([*self.node_addresses(), *self._servers.addresses])
+                tasks += [start_task(ask(each)) for each in addresses if each != asked.address]
+                for task in tasks:
+                    task.add_done_callback(ended.put_nowait)
+                for _ in tasks:
+                    task = await ended.get()
+                    error = task.exception()
+                    if isinstance(error, QueueNotFound):
+                        raise error
+                    if error is None and not task.result().get("unconfirmed"):
+                        self._mark_leaderless(asked.address)
+                        return task.result()
+        except TimeoutError:
+            pass  # The caller has a response, and needs the rest of its time to use it.
         finally:
             await cancel_all(tasks)
         self._no_confirmation_until = clock.monotonic() + NO_CONFIRMATION_US
@@ -493,6 +522,7 @@ class Router(ConnectionPool):
                     self._moved[info.name] = info
                 known, self._queues[info.name] = self._queues.get(info.name), info
                 self._queues_checked[info.name] = self.outside.clock.monotonic()
+                self._queue_versions[info.name] = reply.get("version", 0)
                 if known is None or known.id != info.id:
                     self.on_new_queue((info.name, info.id))
                 if known is None or known.config != info.config:

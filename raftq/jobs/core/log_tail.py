@@ -94,7 +94,9 @@ class RecordRenewer(Generic[Record]):
 
     async def _find(self) -> QueueSummary | None:
         client, name = self._log.client, self._log.name
-        is_usable = await may_exist(client, name) and await may_read(client, name)
+        # Otherwise, without a metadata quorum, jobs would wait to read a log that was never created.
+        exists = await may_exist(client, name, accepts_stale=True)
+        is_usable = exists and await may_read(client, name)
         found = await self._log.find() if is_usable else None
         self.is_log_absent = found is None
         return found

@@ -71,7 +71,7 @@ class StatusOperations:
             await call.read()
         elif name is None:
             call.answer_encoded(self._cluster_routes()[1])
-        else:
+        elif fields.get("fresh") is None or not self._router.is_reachable(METADATA_GROUP):
             self._router.metadata()  # It says why a node has none.
             call.queue(name)
             # With the former id of a recreated queue, the client would be told that it does not exist.

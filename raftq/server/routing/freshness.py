@@ -2,6 +2,7 @@
 
 A read waits through an election or a reconnection, so that it does not miss acknowledged changes. The time
 that the node has already been without a metadata leader counts, so that reads are prompt in a long outage.
+A client whose timeout is shorter than the wait ends it with CANCEL.
 """
 
 from typing import Final
@@ -11,9 +12,12 @@ from raftq.limits import SECOND
 from raftq.server.context import NodeContext
 from raftq.server.routing.confirmation import MetadataConfirmation
 from raftq.server.routing.eager import EagerSignal
+from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 
-LISTING_SECONDS: Final = 1.0
+LISTING_SECONDS: Final = 0.8
+"""Most elections are over by then, and an earlier release's client with a timeout of 1 s still gets its list."""
+
 LOOKUP_SECONDS: Final = 0.25
 """The wait of a lookup that has found its queue. It is short because sends and receives wait for it."""
 
@@ -55,15 +59,18 @@ class MetadataFreshness:
         lacks_changes = self._router.metadata().version < self._confirmation.leader_version
         return lacks_changes and self._router.is_reachable(METADATA_GROUP)
 
-    async def confirm(self, seconds: float) -> bool:
+    async def confirm(self, request: Request, seconds: float) -> bool:
         """Return within about `seconds` whether the copy has all that was committed before this call."""
+        if self.is_starting:
+            # It refuses after the wait, so a client with little time must be able to cancel before.
+            seconds = LISTING_SECONDS
         context = self._context
         outcome = EagerSignal[bool](loop=context.loop)
 
         def attempt_ended(is_confirmed: bool) -> None:
             since = self._leaderless_since
             is_outage = since is not None and context.now() - since > seconds * SECOND
-            if is_confirmed or is_outage:
+            if is_confirmed or request.is_cancelled or (is_outage and not self.is_starting):
                 outcome.set(is_confirmed)
             elif not outcome.done():
                 context.loop.call_later(_RETRY_SECONDS, self._confirmation.confirm, attempt_ended)
@@ -72,7 +79,9 @@ class MetadataFreshness:
         timer = context.host.delays.call_after(
             seconds, lambda: outcome.set(False), lambda: self._router.needed_by(METADATA_GROUP)
         )
+        request.on_cancel = lambda: outcome.set(False)
         try:
             return await outcome
         finally:
+            request.on_cancel = None
             timer.cancel()

@@ -99,13 +99,13 @@ class ServerCall:
         """
         freshness = self._shared.freshness
         self.router.metadata()  # It says why a node has none.
-        if self.request.has_current_metadata or await freshness.confirm(seconds):
+        if self.request.has_current_metadata or await freshness.confirm(self.request, seconds):
             self.request.has_current_metadata = True
             return {}
         # An older leader may not know the user, and would list the queues of others too.
         if freshness.is_behind and not self.request.user_id:
             self.lead(METADATA_GROUP)
-        elif freshness.is_behind or freshness.is_starting:
+        elif freshness.is_behind or (freshness.is_starting and not self.request.is_cancelled):
             raise Busy("this node is catching up with the metadata group", retry_after=0.1)
         return {"unconfirmed": True}
 
@@ -117,7 +117,7 @@ class ServerCall:
         is_certain = self.request.has_current_metadata or error.outcome != "not_applied"
         if is_certain or not (self.has_waited and self._resolved):
             return
-        if not await self._shared.freshness.confirm(LISTING_SECONDS):
+        if not await self._shared.freshness.confirm(self.request, LISTING_SECONDS):
             raise NotLeader(None)
         for name, used_id in self._resolved.items():
             present = self.metadata.queue_by_name(name)

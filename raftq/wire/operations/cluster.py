@@ -52,7 +52,8 @@ class Routes(Freshness):
 METADATA = Operation("metadata", GetRoutes, Routes, "authenticated")
 """Returns the routes: the groups' leaders, the nodes' addresses, and a queue's partitions. `queues` is empty
 unless one is named. The response can be stale; with `fresh` it is a linearizable read from the metadata leader.
-A named queue is current unless the response is `unconfirmed`. `checksum` covers `groups` and `nodes`, and is never 0."""
+If `fresh` is absent, a named queue is current unless the response is `unconfirmed`.
+`checksum` covers `groups` and `nodes`, and is never 0."""
 
 
 class NodeLoad(Rates):
