@@ -452,7 +452,7 @@ class BaseClient(
             del self._producers[queue]
             self._router.forget(queue)
             self._receivers.forget(queue)
-            old.stop(QueueNotFound(f"queue {queue!r} was deleted"))
+            old.discard()
         try:
             if (await self._router.current_queue(queue, self.timeout)).id != old.queue_id:
                 return await self._producer(queue)

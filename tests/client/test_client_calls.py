@@ -337,3 +337,16 @@ async def test_a_producer_that_is_fenced_or_fails_to_reopen_unregisters(client, 
     monkeypatch.setattr(producing, "take_name", unreachable)
     await outcomes([fenced.flush(), holder.open()])
     assert not list(client._resources.producers)
+
+
+@simulated
+async def test_no_send_that_follows_the_deletion_of_its_queue_is_in_doubt(client, admin):
+    await admin.create_queue("q", partitions=4, max_bytes=1_600)
+    await client.send_many("q", [bytes(100)] * 4)
+    await admin.delete_queue("q", force=True)
+    await asyncio.sleep(1)
+    results = await outcomes(client.send("q", bytes(100)) for _ in range(12))
+    assert {(type(each), each.outcome) for each in results} == {
+        (errors.QueueNotFound, "not_applied")
+    }
+    assert not list(client._resources.producers)

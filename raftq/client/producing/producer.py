@@ -284,9 +284,11 @@ class Producer:
         return self._has_unknown or not self.is_idle
 
     def discard(self) -> None:
-        """Internal: end an idle producer. Dropping its send queues frees it without a garbage collection."""
+        """Internal: end the producer of a deleted queue. Batches in flight get their own outcomes."""
         self.ended(QueueNotFound(f"queue {self.queue!r} was deleted"))
-        while self._send_queues:
+        if not self.is_idle:
+            return
+        while self._send_queues:  # This frees it without a garbage collection.
             self._send_queues.pop().close()
         self._unregister_if_done()
 

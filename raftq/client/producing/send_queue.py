@@ -572,6 +572,7 @@ class SendQueue:
         if isinstance(error, MessageTooLarge | QueueFull) and self._backoff.reason is None:
             self._router.suspect_move(self._identity.queue.name)  # Its limits may be lower now.
         if isinstance(error, ProducerFenced | QueueNotFound):
+            self._rule_out_successors(batch)
             self._end(error)
         elif isinstance(error, SequenceGap | SessionExpired):
             # Unless the batch is the first outstanding one, this only means that an earlier batch
@@ -622,6 +623,13 @@ class SendQueue:
                 self._fail(part, refusal)
             else:
                 self._queued.appendleft(part)
+
+    def _rule_out_successors(self, refused: OutgoingBatch) -> None:
+        """Batches are stored only in sequence, so none is in doubt behind one that never will be stored."""
+        if not refused.may_be_applied:
+            for batch in self._outstanding:
+                if batch.epoch == refused.epoch and batch.sequence > refused.sequence:
+                    batch.unsent()
 
     def _end(self, error: RaftqError) -> None:
         self._owner.ended(error)
