@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64, xxh3_64_intdigest, xxh3_128_digest
 
 from raftq import batch
-from raftq.batch.format import checksum as batch_checksum
 from raftq.errors import Corrupted, RaftqError
 from raftq.limits import KIB
 from raftq.raft.entry import ENTRY_HEADER_BYTES, HEADER, Entry, commands, parse, replaced, verify
@@ -132,9 +131,8 @@ def _unsearched_bodies(data: bytearray) -> range | None:
 
 def _is_well_formed(data: bytearray) -> bool:
     """Whether a batch's columns and message headers are valid, whatever its checksum says."""
-    head, payload = data[: batch.CHECKED_BYTES], data[batch.HEADER_BYTES :]
-    resealed = head + batch_checksum(head, payload).to_bytes(8, "little") + payload
     try:
+        resealed = batch.with_queue(data, batch.read_header(data).queue)  # With a new checksum.
         header = batch.verify(resealed)
         if header.flags & batch.HEADERS:
             batch.Batch(resealed, header).headers()

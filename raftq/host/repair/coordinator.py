@@ -25,7 +25,6 @@ from raftq.host.repair.kept import KeptFetcher
 from raftq.host.repair.rereader import Rereader
 from raftq.host.repair.scrubber import Scrubber
 from raftq.host.repair.serve import RepairServer
-from raftq.host.snapshots.self_contained import pass_hole
 from raftq.host.view import ReplicaView
 from raftq.ids import NOBODY, GroupId, Index, Micros
 from raftq.limits import SECOND, UNREADABLE_EXIT_MICROS
@@ -206,7 +205,18 @@ class RepairCoordinator:
         machine = self._group.machine
         is_self_contained = isinstance(machine, SelfContained) and machine.is_self_contained
         if applied_holes and is_self_contained and self.has_state:
-            pass_hole(self._group, applied_holes[-1], self._snapshot_now)
+            self._truncate_past(applied_holes[-1].last)
+
+    def _truncate_past(self, lost: Index) -> None:
+        """Take the next step towards truncating the metadata log past an applied entry that no peer supplies."""
+        group = self._group
+        if group.raft.leader in {NOBODY, group.replica}:
+            return  # Without an intact peer, a forced recovery may need these files.
+        covering = [meta for meta in group.log.snapshots.good if meta.index >= lost]
+        if covering:
+            group.log.compaction.release_past_hole(covering[0])
+        else:
+            self._snapshot_now()
 
     def _renew_core(self, now: Micros) -> None:
         group = self._group

@@ -6,15 +6,12 @@ entry can either still fetch it from a peer or truncate past it too. If replicas
 one could be left with a hole that no peer can fill.
 
 That still happens to a replica whose snapshots have failed, or whose peers have installed newer ones. It truncates
-past the hole at once (`pass_hole`), because this group may have no further entry for months.
+past the hole at once (`repair/coordinator.py`), because this group may have no further entry for months.
 """
 
-from collections.abc import Callable
-
 from raftq.host.view import ReplicaView
-from raftq.ids import NOBODY, Index
+from raftq.ids import Index
 from raftq.machine import SelfContained
-from raftq.storage.index import Hole
 
 
 def truncate(group: ReplicaView, machine: SelfContained, snapshot_entries: int) -> None:
@@ -36,14 +33,3 @@ def truncate(group: ReplicaView, machine: SelfContained, snapshot_entries: int) 
         else:
             log.compaction.release(covering.index, covering.chain)
     log.snapshots.forget_before(Index(base))
-
-
-def pass_hole(group: ReplicaView, hole: Hole, snapshot_now: Callable[[], None]) -> None:
-    """Take the next step towards truncating past applied entries that are lost, and that no peer supplies."""
-    if group.raft.leader in {NOBODY, group.replica}:
-        return  # Without an intact peer, a forced recovery may need these files.
-    covering = [meta for meta in group.log.snapshots.good if meta.index >= hole.last]
-    if covering:
-        group.log.compaction.release_past_hole(covering[0])
-    else:
-        snapshot_now()
