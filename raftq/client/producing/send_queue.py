@@ -595,9 +595,8 @@ class SendQueue:
         return is_of_calls and is_refused_for_contents(batch, error, self._identity.known_queue())
 
     def _refused_for_contents(self, batch: OutgoingBatch, error: RaftqError) -> None:
-        self._tries = (
-            0  # Growing pauses after a run of such batches would time out those behind it.
-        )
+        # Growing pauses after a run of such batches would time out those behind it.
+        self._tries = 0
         has_several_calls = batch.is_shared and len(batch.bodies) > 1
         is_in_log = batch.epoch != self._identity.epoch  # Older nodes refuse even a retry.
         if is_in_log or not (has_several_calls or isinstance(error, QueueFull)):
