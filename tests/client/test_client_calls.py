@@ -272,6 +272,18 @@ async def test_a_list_is_batched_again_for_a_lowered_limit(client, admin):
 
 
 @simulated
+async def test_a_list_that_waits_for_space_learns_of_a_lowered_limit(client, admin):
+    await admin.create_queue("q", partitions=1, max_messages=200)
+    await admin.send_many("q", [b""] * 200)
+    sending = asyncio.create_task(client.send_many("q", [b""] * 50))
+    await asyncio.sleep(1)
+    await admin.update_queue("q", max_messages=20)
+    while not sending.done():
+        await admin.ack(await admin.receive("q", max_messages=200, wait=0.1))
+    assert [each.offset for each in await sending] == list(range(200, 250))
+
+
+@simulated
 async def test_a_run_of_refused_messages_times_out_no_other(client, admin):
     await admin.create_queue("q", partitions=1, max_bytes=100)
     *refused, last = await outcomes(client.send("q", bytes(size)) for size in [200] * 100 + [1])

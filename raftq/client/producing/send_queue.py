@@ -72,7 +72,7 @@ from raftq.client.transport.admission import PendingWrite, is_over_limit, leader
 from raftq.client.transport.borrowed_connection import BorrowedConnection, ReturnedConnection
 from raftq.client.transport.connection import ATTEMPT_SECONDS, Callback, Connection
 from raftq.client.transport.retry import final_error
-from raftq.client.transport.routing import Router
+from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.send_backoff import SendBackoff, lacks_capacity
 from raftq.env import Buffer
 from raftq.errors import (
@@ -729,6 +729,8 @@ class SendQueue:
 
     async def _pause(self, error: WireError) -> None:
         """Back off before a retry, but not past the earliest deadline."""
+        if isinstance(error, QueueFull):  # If a limit is lowered meanwhile, a batch may never fit.
+            self._router.suspect_move(self._identity.queue.name, QUEUE_CACHE_US)
         left = self._left_us()
         deadline = self._clock.monotonic() + left
         pause = self._backoff.pause_us(self._tries, error, left_us=left)
