@@ -66,16 +66,7 @@ class MetadataFreshness:
             seconds = LISTING_SECONDS
         context = self._context
         outcome = EagerSignal[bool](loop=context.loop)
-
-        def attempt_ended(is_confirmed: bool) -> None:
-            since = self._leaderless_since
-            is_outage = since is not None and context.now() - since > seconds * SECOND
-            if is_confirmed or request.is_cancelled or (is_outage and not self.is_starting):
-                outcome.set(is_confirmed)
-            elif not outcome.done():
-                context.loop.call_later(_RETRY_SECONDS, self._confirmation.confirm, attempt_ended)
-
-        self._confirmation.confirm(attempt_ended)
+        self._attempt(request, seconds, outcome)
         timer = context.host.delays.call_after(
             seconds, lambda: outcome.set(False), lambda: self._router.needed_by(METADATA_GROUP)
         )
@@ -85,3 +76,17 @@ class MetadataFreshness:
         finally:
             request.on_cancel = None
             timer.cancel()
+
+    def _attempt(self, request: Request, seconds: float, outcome: EagerSignal[bool]) -> None:
+        """Confirm until there is an outcome. A callback that named itself would keep the request in a cycle."""
+        context = self._context
+
+        def attempt_ended(is_confirmed: bool) -> None:
+            since = self._leaderless_since
+            is_outage = since is not None and context.now() - since > seconds * SECOND
+            if is_confirmed or request.is_cancelled or (is_outage and not self.is_starting):
+                outcome.set(is_confirmed)
+            elif not outcome.done():
+                context.loop.call_later(_RETRY_SECONDS, self._attempt, request, seconds, outcome)
+
+        self._confirmation.confirm(attempt_ended)
