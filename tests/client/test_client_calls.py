@@ -362,3 +362,18 @@ async def test_no_send_that_follows_the_deletion_of_its_queue_is_in_doubt(client
         (errors.QueueNotFound, "not_applied")
     }
     assert not list(client._resources.producers)
+
+
+@simulated
+async def test_close_sends_the_acks_of_a_consumer_whose_close_was_cancelled(client, admin):
+    await admin.create_queue("q", partitions=1)
+    await admin.send("q", b"")
+    consumer = await client.consumer("q").open()
+    await (await anext(consumer)).ack()
+    closing = asyncio.create_task(consumer.close())
+    await asyncio.sleep(0)
+    closing.cancel()
+    await outcomes([closing])
+    await client.close()
+    assert await admin.receive("q", wait=3) == []
+    assert not list(client._resources.consumers)

@@ -115,9 +115,7 @@ def test_batches_become_smaller_where_limits_do():
         draining = asyncio.ensure_future(drain())
         await client.send("q", b"first")
         await client.update_queue("q", max_messages=5)
-        assert {type(error) for error in await send_all()} == {QueueFull}
-        await asyncio.sleep(0.1)
-        assert QueueFull not in set(map(type, await send_all()))
+        assert [receipt.offset for receipt in await send_all()] == list(range(1, 21))
         draining.cancel()
 
     with World() as world:

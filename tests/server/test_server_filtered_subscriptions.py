@@ -407,7 +407,10 @@ def test_an_old_message_that_was_redriven_ends_when_its_key_is_deleted_again(wor
     world.carry_out(scenario)
 
 
-def test_long_headers_cannot_stall_a_node(world):
+def test_long_headers_cannot_stall_a_node(world, monkeypatch):
+    # The client's own batches are too small for that.
+    monkeypatch.setattr(outgoing, "DEFAULT_LIMITS", outgoing.BatchLimits(size=1 << 20))
+
     async def scenario(client):
         await client.create_queue("q")
         await client.subscribe("q", "billing", filter={"type": "#.a.#.b"})

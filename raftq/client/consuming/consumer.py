@@ -102,6 +102,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     `RaftqError` if the cluster is unavailable for longer than the client's timeout.
     """
 
+    _last_acks: asyncio.Task[None] | None = None
+
     def __init__(
         self,
         outside: Outside,
@@ -271,6 +273,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         async with self._closing:
             if self.is_open:
                 await self._shut_down(failure)
+            elif self._last_acks is not None:
+                await asyncio.wait([self._last_acks])
 
     async def _shut_down(self, failure: BaseException | None) -> None:
         self.is_open = False
@@ -298,17 +302,31 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                     await self._settling.settle(self._unacked.runs(), NACK, reason=reason)
         except (RaftqError, TimeoutError):
             pass  # The visibility timeout requeues them.
+        except asyncio.CancelledError:
+            self._last_acks = self._loop.create_task(self._send_last_acks())
+            raise
         finally:
-            if unconfirmed := self._acks.unconfirmed():
-                log.warning(
-                    "a consumer of queue %r closed with %s, whose messages may be delivered again",
-                    self.feed.queue,
-                    counted(len(unconfirmed), "unconfirmed ack"),
-                )
-            self._open_consumers.discard(self)
             self._unused = []
             self._proxy.settler = DirectSettler(self._settling)
             self._wake_reader.set()
+        await self._unregister()
+
+    async def _send_last_acks(self) -> None:
+        """Finish a close that was cancelled. The consumer stays registered, so that its client waits for this."""
+        with suppress(RaftqError, TimeoutError):
+            async with asyncio.timeout(self._seconds):
+                await self._acks.settle()
+        if not self.is_open:
+            await self._unregister()
+
+    async def _unregister(self) -> None:
+        if unconfirmed := self._acks.unconfirmed():
+            log.warning(
+                "a consumer of queue %r closed with %s, whose messages may be delivered again",
+                self.feed.queue,
+                counted(len(unconfirmed), "unconfirmed ack"),
+            )
+        self._open_consumers.discard(self)
         await self._acks.close()
 
     async def _stop_tasks(self) -> None:
