@@ -364,7 +364,7 @@ def test_split_messages_behave_like_those_of_whole_batches():
                 "key": [b"key %d" % offset if offset % 2 else None for offset in offsets],
                 "headers": [{"offset": offset} if offset % 3 else None for offset in offsets],
                 "priority": [offset % 3 for offset in offsets],
-                "delay": [20 if offset % count in (5, 6) else None for offset in offsets],
+                "delay": [20 if offset % count in (4, 6) else None for offset in offsets],
                 "ttl": [45 if offset % count in (6, 8) else None for offset in offsets],
                 "dedup_id": [f"id {offset}" for offset in offsets],
                 "timestamp": [1_700_000_000 + offset for offset in offsets],
@@ -379,7 +379,7 @@ def test_split_messages_behave_like_those_of_whole_batches():
                     own = {name: values[position] for name, values in options.items()}
                     await transaction.send("jobs", body(offset), **own)
         while messages := await client.receive("jobs", max_messages=1_000, wait=1):
-            rejected = [each for each in messages if each.offset % count in (7, 20)]
+            rejected = [each for each in messages if each.offset % count in (9, 20)]
             postponed = [each for each in messages if each.offset % count == 8]
             await client.nack(rejected, reject=True)
             await client.nack(postponed, delay=1_000)
@@ -392,7 +392,7 @@ def test_split_messages_behave_like_those_of_whole_batches():
                 + [each.headers.get("offset") for each in messages]
             )
 
-        assert (await client.send("jobs", b"again", dedup_id="id 7")).duplicate
+        assert (await client.send("jobs", b"again", dedup_id="id 9")).duplicate
         note(await client.dead_letters("jobs"))
         await client.redrive("jobs")
         await asyncio.sleep(20)

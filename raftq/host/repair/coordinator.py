@@ -100,10 +100,9 @@ class RepairCoordinator:
             self._group.wake_for_maintenance()
 
     def peer_connected(self) -> None:
-        """End the repair's backoff if the group has no leader. It may be waiting for this peer's copy."""
-        if self._group.raft.leader == NOBODY:
-            self.fetcher.end_backoff()
-            self._kept_fetcher.end_backoff()
+        """End the repair's backoff, because it may be waiting for this peer's copy."""
+        self.fetcher.end_backoff()
+        self._kept_fetcher.end_backoff()
 
     def should_drop(self, message: Message) -> bool:
         """Whether to drop a message. A stale core gets no appends, which the leader sends again later.

@@ -116,10 +116,10 @@ class KeptFetcher:
         self.deadline = Micros(0)
 
     def end_backoff(self) -> None:
-        """Begin the next pass at once, and pause only briefly after it."""
+        """Go back to the shortest pause. With none, a starting node would fetch before it knows which peer leads."""
         self._pauses = _BACKOFF_MICROS.pauses()
         if self._steps is not None:
-            self.deadline = Micros(0)
+            self.deadline = min(self.deadline, Micros(self._now + next(self._pauses)))
 
     def _sleep(self, micros: int) -> Iterator[int]:
         self.deadline = Micros(self._now + micros)
