@@ -5,6 +5,7 @@ Method: the same number of messages or deliveries twice, and the difference of w
 
 import gc
 import tracemalloc
+from statistics import median
 
 from queue_world import NOON, QUEUE
 
@@ -78,13 +79,14 @@ def test_all_messages_enter_and_leave_a_subscription_together_however_their_prio
     """Each by itself would take its group for seconds."""
     bare = Bare(priorities=5)
     bare.publish(50)
-    names = iter(("first", "second"))
+    names = iter(("first", "second", "third", "fourth", "fifth", "sixth"))
 
     def subscribe(_):
         where = {"queue": QUEUE, "partition": 0, "subscription": next(names)}
         bare.apply(commands.encode_subscribe(SESSIONLESS, **where))
 
-    assert cost(subscribe, 1) < bare.offset
+    # One measurement can include an allocation of another thread, or of the interpreter's own tables.
+    assert median(cost(subscribe, 1) for _ in range(3)) < bare.offset
     line = bare.machine._state.partitions[QUEUE, 0].subscriptions["second"].ready_queue
     # Up to where the last level begins they are single ones.
     assert [span[:2] for span in line.withdraw(0, bare.offset)][4:] == [(4, bare.offset)]
