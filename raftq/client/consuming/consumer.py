@@ -274,7 +274,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             if self.is_open:
                 await self._shut_down(failure)
             elif self._last_acks is not None:
-                await asyncio.wait([self._last_acks])
+                await asyncio.shield(asyncio.gather(self._last_acks, return_exceptions=True))
 
     async def _shut_down(self, failure: BaseException | None) -> None:
         self.is_open = False
