@@ -160,9 +160,14 @@ class TopicLoad(SideLoad):
             clock=lambda: EPOCH + self._cluster.loop.now,
         )
         for letter in letters:
+            died_in = letter.headers["raftq-dead-subscription"]
             if (copy := copies.get(letter)) is None:
-                raise ViolationError(f"a dead letter would not return: {letter.headers}")
-            headers = copy.headers | {FAILED_IN: letter.headers["raftq-dead-subscription"]}
+                if letter.headers.get(FAILED_IN, died_in) == died_in:
+                    raise ViolationError(f"a dead letter would not return: {letter.headers}")
+                # The other service got it (rule 1), so a return only removes it.
+                await letter.ack()
+                continue
+            headers = copy.headers | {FAILED_IN: died_in}
             count = 1 if self.counters["letters returned"] % _REPEAT_EVERY else _REPEATS
             await client.send_many(
                 TOPIC,
