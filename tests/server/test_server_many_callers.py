@@ -1,13 +1,14 @@
 """Many concurrent calls of one client: none holds up another, and each costs a bounded amount of work."""
 
 import asyncio
+import threading
 from random import Random
 
 import pytest
 from support.server_world import World
 
 from raftq.client.consuming import receive
-from raftq.client.transport import credit, overflow, pool, stream_quotas
+from raftq.client.transport import credit, overflow, stream_quotas
 from raftq.client.transport.connection import Connection
 from raftq.client.transport.wait_queue import TimedSemaphore, WaitQueue
 from raftq.client.waiting import MessageWaits
@@ -35,11 +36,13 @@ def connections(monkeypatch):
 
 
 def calls_of(monkeypatch, owner, name):
-    """Return a list that gets the object of each call of a method."""
+    """Return a list that gets the object of each call of a method on this thread."""
     method, objects = getattr(owner, name), []
+    thread = threading.get_ident()
 
     def counted(self, *arguments):
-        objects.append(self)
+        if threading.get_ident() == thread:  # Blocking clients of earlier tests may still run.
+            objects.append(self)
         return method(self, *arguments)
 
     monkeypatch.setattr(owner, name, counted)
@@ -117,7 +120,7 @@ def test_long_polls_survive_the_refusal_of_further_connections(world, connection
 
     async def scenario(client):
         waiting = await start_waiting(client, wait_in_receive)
-        monkeypatch.setattr(pool, "open_connection", refuse)
+        monkeypatch.setattr(client._router, "_log_in", refuse)
         await asyncio.sleep(0.5)
         assert len(dials) == len(connections) == 1
         async with asyncio.timeout(2):
@@ -138,7 +141,7 @@ def test_long_polls_share_the_only_connection_that_is_allowed(
 
     async def scenario(client):
         waiting = await start_waiting(client, wait_in_receive, waiters)
-        monkeypatch.setattr(pool, "open_connection", refuse)
+        monkeypatch.setattr(client._router, "_log_in", refuse)
         await asyncio.sleep(0.5)
         latest = asyncio.create_task(wait(client, "busy"))
         await asyncio.sleep(7)
