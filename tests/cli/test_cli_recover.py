@@ -257,6 +257,18 @@ def test_the_last_survivor_can_undo_a_rejoin_and_recover(survivor, run, skip):
     assert len(asyncio.run(main())) == 100
 
 
+@pytest.mark.parametrize("accepts_loss", [False, True])
+def test_a_damaged_log_does_not_keep_a_node_from_rejoining(survivor, run, accepts_loss):
+    for path in survivor.glob("group-1/segment-*.log"):
+        path.write_bytes(path.read_bytes().replace(b"a line of text", bytes(14), 1))
+    flags = ["--accept-loss"] if accepts_loss else []
+    done = run("cluster", "recover", "--data", survivor, "--rejoin", "--yes", *flags)
+    assert done.exit_code == 0
+    assert ("group 1 was recovered" in done.stdout) == accepts_loss
+    assert ("group 1 is left out" in done.stdout) != accepts_loss
+    assert len(list(survivor.glob("group-1.forgot-*"))) == 1
+
+
 def test_a_single_node_cannot_rejoin(tmp_path, run):
     with Node("n1", data=tmp_path) as node:
         node.ready()

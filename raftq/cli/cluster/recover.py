@@ -202,7 +202,10 @@ def recover(
         if survivors is not None or (everything and len(nodes) > 1):
             plans = _plan_from_survivors(nodes, survivors)
         elif everything or (rejoin and not named):
-            plans = [_plan_all_groups(node.replicas, skipped, rejoins=rejoin) for node in nodes]
+            plans = [
+                _plan_all_groups(node.replicas, skipped, rejoins=rejoin, accepts_loss=accept_loss)
+                for node in nodes
+            ]
         else:
             plans = _plan_named_groups(nodes, named, rejoins=rejoin)
         _check_once_each(nodes, plans)
@@ -296,18 +299,27 @@ def _check_options(options: Mapping[str, object], groups: int) -> None:
 
 
 def _plan_all_groups(
-    replicas: list[ReplicaReport], skipped: list[GroupId], *, rejoins: bool
+    replicas: list[ReplicaReport], skipped: list[GroupId], *, rejoins: bool, accepts_loss: bool
 ) -> _RecoveryPlan:
     """Plan the recovery of every group that has a replica in one directory, except the `skipped` ones."""
     if absent := sorted(set(skipped) - {held.group for held in replicas}):
         raise InvalidArgument(f"--skip {absent[0]}: that group has no replica here")
     if rejoins:
-        groups = [held.group for held in replicas if held.group and not held.obstacle]
+        # A damaged log must not keep a node from rejoining. Its group usually has a quorum without it.
+        groups = [
+            held.group
+            for held in replicas
+            if held.group and not held.obstacle and (accepts_loss or not _has_lossy_log(held))
+        ]
     else:
         groups = whole_node(replicas)
         if replicas and METADATA_GROUP not in groups:
             raise InvalidArgument("--all needs group 0, which has no replica here; use --rejoin")
     return _RecoveryPlan([group for group in groups if group not in skipped], skipped, rejoins)
+
+
+def _has_lossy_log(replica: ReplicaReport) -> bool:
+    return replica.needs_consent and not replica.is_log_sound
 
 
 def _plan_from_survivors(nodes: list[_InspectedNode], path: Path | None) -> list[_RecoveryPlan]:
@@ -461,12 +473,18 @@ def _show(name: str, replicas: list[ReplicaReport], aside: list[str], plan: _Rec
                 f"group {held.group}: this replica has lost durable state, possibly "
                 "acknowledged messages; the recovered group will lack them"
             )
+        is_planned = held.group in {*plan.groups, *plan.skipped}
         if held.obstacle:
             print_text(f"group {held.group} cannot be recovered from this replica: {held.obstacle}")
-        elif METADATA_GROUP in plan.groups and held.group not in {*plan.groups, *plan.skipped}:
+        elif METADATA_GROUP in plan.groups and not is_planned:
             print_text(
                 f"group {held.group} is left out: this replica was being moved, and may be far "
                 f"behind. If no other survives, recover it afterwards with --group {held.group}"
+            )
+        elif plan.rejoins and held.group and _has_lossy_log(held) and not is_planned:
+            print_text(
+                f"group {held.group} is left out and moved aside, because of its losses. If no other "
+                "node has more of it, bring it along with --accept-loss"
             )
     if aside:
         print_text(f"moved aside, and usable with --from: {', '.join(aside)}")

@@ -62,6 +62,8 @@ class ReplicaReport(NamedTuple):
     """The free disk space that its recovery takes."""
     published: int = 0
     """The number of offsets that its partitions have assigned, by which survivors are compared."""
+    is_log_sound: bool = True
+    """Whether its log has no damage. It may still have lost messages from its kept files."""
 
     @property
     def unmarked(self) -> int:
@@ -211,6 +213,7 @@ class Inspection:
             problems=(*stored.problems, *(() if log.is_as_stored else gaps)),
             obstacle="",
             was_voter=any(each.is_voter(replica) for _, each in history),
+            is_log_sound=log.is_as_stored,
         )
         if not membership.voters:
             return report._replace(obstacle="it does not know the members of its group")
