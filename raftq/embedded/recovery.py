@@ -7,6 +7,7 @@ nothing.
 """
 
 import asyncio
+import errno
 import shlex
 from collections.abc import Collection
 from contextlib import AbstractContextManager
@@ -76,10 +77,15 @@ class QuorumRecovery:
     def accept_losses(self) -> list[ReplicaReport]:
         """Accept what the replicas of the pending decision have lost by now, and report on them.
 
-        Raises: Corrupted, OSError.
+        Raises: Corrupted, OSError; InvalidArgument if the recovery does not fit on the disk.
         """
-        with self._retrying_reads():
-            return recover.accept_losses(self._environment)
+        try:
+            with self._retrying_reads():
+                return recover.accept_losses(self._environment)
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            raise InvalidArgument(f"{self.data}: {error.strerror}") from error
 
     def _retrying_reads(self) -> AbstractContextManager[None]:
         """Repeat failed reads, so that a passing error is not taken for damage."""

@@ -319,6 +319,19 @@ def test_a_recovery_that_does_not_fit_changes_nothing():
         force(world, "n1", accepts_loss=True)
 
 
+def test_an_interrupted_copy_does_not_count_against_its_own_repetition():
+    with backlog().copy() as world:
+        offline = Offline(world, "n1")
+        disk = offline.disk
+        destroy(disk, 5)
+        offline.decide([1], accepts_loss=True)
+        disk.capacity_bytes = disk.used_bytes + offline.holdings()[1].needed_bytes
+        restore(disk, {"group-1.copy/segment-00000001.log": bytes(50_000)})
+        offline.run(recover.accept_losses)
+        offline.finish()
+        assert recover.PATH not in disk.names("")
+
+
 def test_damage_after_the_decision_needs_consent_too():
     with backlog().copy() as world:
         offline = Offline(world, "n1")

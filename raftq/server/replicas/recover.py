@@ -302,9 +302,24 @@ def accept_losses(environment: Environment) -> list[ReplicaReport]:
         for row in decision.rows
         if row.source or row.group in manifest.groups_here(disk)
     ]
-    check_space(disk, sum(each.needed_bytes for each in reports))
+    reused_bytes = sum(_copied_bytes(disk, each.group) for each in reports)
+    check_space(disk, sum(each.needed_bytes for each in reports) - reused_bytes)
     _save(disk, decision, reports)
     return reports
+
+
+def _copy_directory(group: GroupId) -> str:
+    return f"{group_directory(group)}.copy"
+
+
+def _copied_bytes(disk: Disk, group: GroupId) -> int:
+    """The size of an interrupted copy, which is deleted before the next one is written."""
+    directory = _copy_directory(group)
+    size = 0
+    for name in disk.names(directory) if directory in disk.names("") else ():
+        with closing(disk.open(f"{directory}/{name}")) as file:
+            size += file.size()
+    return size
 
 
 def _save(disk: Disk, decision: RecoveryDecision, reports: list[ReplicaReport]) -> RecoveryDecision:
@@ -409,7 +424,7 @@ class _ReplicaRebuild:
         self._row = row
         self._before = before
         self._directory = group_directory(row.group)
-        self._copy = f"{self._directory}.copy"
+        self._copy = _copy_directory(row.group)
 
     def run(self) -> int:
         """Leave the group a directory in which the replica is the only voter, and return its incarnation."""
