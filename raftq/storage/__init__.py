@@ -14,7 +14,7 @@ Modules
     corruption    damage, scrub, patches; unreadable, for read errors
     catching up   resets, unconfirmed
     compaction    compaction, erasure, old_snapshots; kept holds the live batches of truncated entries
-    salvage       salvage, entry_search, entry_copies, entry_flips, bit_flips, for a forced recovery
+    salvage       salvage, entry_search, entry_copies, entry_flips, batch_flips, bit_flips, for a forced recovery
     key index     keys
     background    waiting, for jobs that run in steps
     offline use   reader, offline, summaries, scan_join; listings keeps files for remote readers

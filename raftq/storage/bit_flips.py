@@ -5,7 +5,7 @@ only for a record whose loss would take other data with it. A wrong bit passes a
 probability of 2^-64, so a few million tries accept none.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 _SEARCH_BYTES: Final = 1 << 37
@@ -20,15 +20,21 @@ def searched_bytes(cost_bytes: int) -> int:
 
 
 def correct_bit(
-    data: bytearray, positions: range, is_valid: Callable[[], bool], *, cost_bytes: int
+    data: bytearray,
+    positions: range,
+    is_valid: Callable[[], bool],
+    *,
+    cost_bytes: int,
+    bits: Sequence[int] = range(8),
 ) -> bool:
     """Flip the bit among these bytes that makes `is_valid` true. If none does, `data` stays as it was.
 
     `cost_bytes` is what one call of `is_valid` hashes. In a large record, only the first positions are tried.
+    `bits` are those to try in each byte.
     """
-    for position in positions[: searched_bytes(cost_bytes)]:
+    for position in positions[: searched_bytes(cost_bytes) * 8 // len(bits)]:
         original = data[position]
-        for bit in range(8):
+        for bit in bits:
             data[position] = original ^ (1 << bit)
             if is_valid():
                 return True

@@ -4,7 +4,7 @@ Trying each bit against the entry's chain hash would take hours in a full entry.
 that it changes. A batch has a checksum of its own, which shows whether the damage is in it. Any other bit
 changes the digest of one command, and the other commands' digests stay the same.
 
-The message bodies of a large batch are not searched, which could take days. No state machine reads them,
+The message bodies of a large batch are not searched (`batch_flips.py`). No state machine reads them,
 so an entry that has no other damage can still be applied (`has_only_damaged_bodies`).
 """
 
@@ -12,18 +12,14 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
-from xxhash import xxh3_64, xxh3_64_intdigest, xxh3_128_digest
+from xxhash import xxh3_128_digest
 
 from raftq import batch
-from raftq.errors import Corrupted, RaftqError
-from raftq.limits import KIB
+from raftq.errors import Corrupted
 from raftq.raft.entry import ENTRY_HEADER_BYTES, HEADER, Entry, commands, parse, replaced, verify
-from raftq.storage.bit_flips import correct_bit, searched_bytes
+from raftq.storage.batch_flips import corrected_batch, has_checksum, is_applicable
+from raftq.storage.bit_flips import correct_bit
 
-SEARCHED_PAYLOAD_BYTES: Final = 320 * KIB
-"""It covers the bodies of a batch that a client fills. Of a larger payload at most the end is searched, which is cheapest."""
-
-_STEP_BYTES: Final = KIB
 _FLAGS_AT: Final = 7
 _DIGESTED: Final = slice(4, 40)
 """The part of an entry's header that its chain hash covers, except for the flags."""
@@ -97,48 +93,19 @@ def correct_entry(data: bytearray, position: int, chain: bytes, *, in_bodies: bo
     return correct_bit(data, table, is_valid, cost_bytes=_TABLE_ROW_COST_BYTES * count)
 
 
-def has_only_damaged_bodies(entry: Entry) -> bool:
+def has_only_damaged_bodies(entry: Entry, *, is_filtered: bool) -> bool:
     """Whether the damage that `correct_entry` has left in an entry is within the message bodies of one large batch.
 
     One flipped bit elsewhere would have been corrected. A damaged range that reaches beyond the batch would
-    have destroyed the start of this batch or of the next.
+    have destroyed the start of this batch or of the next. The messages' headers count as bodies, unless
+    their partition `is_filtered`.
     """
     data = bytearray(entry.vectors[0])
     with_bodies = [span for span in _spans(entry) if span.body.start < span.body.stop]
     damaged = [span for span in with_bodies if _is_damaged_batch(data, span)]
     if len(damaged) != 1 or not all(_is_publish(data, span) for span in with_bodies):
         return False
-    damaged_batch = data[damaged[0].body]
-    return _unsearched_bodies(damaged_batch) is not None and _is_well_formed(damaged_batch)
-
-
-def _unsearched_bodies(data: bytearray) -> range | None:
-    """Where a large batch has its message bodies, if all that a state machine reads of it can be searched."""
-    try:
-        header = batch.read_header(data)
-    except RaftqError:
-        return None
-    if header.payload_bytes <= SEARCHED_PAYLOAD_BYTES:
-        return None
-    if header.codec and header.flags & batch.HEADERS:
-        return None  # Filters read the headers, which are compressed together with the bodies.
-    start = batch.blobs_start(header)
-    stop = len(data) if header.codec else start + header.body_bytes
-    if start > searched_bytes(len(data)) or len(data) - stop > SEARCHED_PAYLOAD_BYTES:
-        return None
-    return range(start, stop)
-
-
-def _is_well_formed(data: bytearray) -> bool:
-    """Whether a batch's columns and message headers are valid, whatever its checksum says."""
-    try:
-        resealed = batch.with_queue(data, batch.read_header(data).queue)  # With a new checksum.
-        header = batch.verify(resealed)
-        if header.flags & batch.HEADERS:
-            batch.Batch(resealed, header).headers()
-    except RaftqError:
-        return False
-    return True
+    return is_applicable(data[damaged[0].body], is_filtered=is_filtered)
 
 
 def _spans(entry: Entry) -> Iterator[_CommandSpan]:
@@ -159,46 +126,15 @@ def _is_publish(entry: bytearray, span: _CommandSpan) -> bool:
 
 
 def _is_damaged_batch(entry: bytearray, span: _CommandSpan) -> bool:
-    return _is_publish(entry, span) and not _has_checksum(entry, span.body)
-
-
-def _has_checksum(entry: bytearray, body: slice) -> bool:
-    try:
-        batch.verify_checksum(memoryview(entry)[body])
-    except RaftqError:
-        return False
-    return True
+    return _is_publish(entry, span) and not has_checksum(memoryview(entry)[span.body])
 
 
 def _correct_batch(entry: bytearray, body: slice) -> bool:
     """Flip the bit that makes a batch's checksum match."""
-    payload_at = body.start + batch.HEADER_BYTES
-    is_valid = partial(_has_checksum, entry, body)
-    if correct_bit(entry, range(body.start, payload_at), is_valid, cost_bytes=0):
-        return True
-    view = memoryview(entry)
-    checksum_at = body.start + batch.CHECKED_BYTES
-    seed = xxh3_64_intdigest(view[body.start : checksum_at])
-    checksum = int.from_bytes(view[checksum_at:payload_at], "little")
-    first = max(payload_at, body.stop - SEARCHED_PAYLOAD_BYTES)
-    if (bodies := _unsearched_bodies(entry[body])) is not None:
-        columns = range(payload_at, body.start + bodies.start)
-        if correct_bit(entry, columns, is_valid, cost_bytes=body.stop - body.start):
-            return True
-        first = body.start + bodies.stop
-    for start in reversed(range(first, body.stop, _STEP_BYTES)):
-        before = xxh3_64(view[payload_at:start], seed)
-        is_valid = partial(_completes, before, view[start : body.stop], checksum)
-        positions = range(start, min(start + _STEP_BYTES, body.stop))
-        if correct_bit(entry, positions, is_valid, cost_bytes=body.stop - start):
-            return True
-    return False
-
-
-def _completes(before: xxh3_64, rest: memoryview, checksum: int) -> bool:
-    whole = before.copy()
-    whole.update(rest)
-    return whole.intdigest() == checksum
+    corrected = corrected_batch(bytes(entry[body]))
+    if corrected is not None:
+        entry[body] = corrected
+    return corrected is not None
 
 
 def _correct_commands(

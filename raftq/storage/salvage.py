@@ -29,7 +29,6 @@ from raftq.raft.membership import Membership
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage import small_file
 from raftq.storage.entry_copies import ChosenCopies, EntryCopy
-from raftq.storage.entry_flips import has_only_damaged_bodies
 from raftq.storage.entry_search import EntrySearch
 from raftq.storage.offline import OfflineFile
 from raftq.storage.reader import read_replica
@@ -145,15 +144,14 @@ class SalvagedLog:
         """The chain hash of `base`, or of an entry of the unbroken log."""
         return self.base.chain if index == self.base.index else self.confirmed[index].chain
 
-    def next_with_damaged_bodies(self) -> Entry | None:
-        """The entry after `last`, if only message bodies are damaged in it. Raises: Corrupted, OSError."""
+    def next_damaged(self) -> Entry | None:
+        """The entry after `last`, if it is committed and its commands can be told apart. Raises: Corrupted, OSError."""
         copy = self.confirmed.get(Index(self.last.index + 1))
         # An entry that is not known to be committed may be a torn write, whose damage can be anywhere.
         if copy is None or not copy.is_own or copy.index > self._last_committed:
             return None
         with closing(self._search):
-            entry = self._search.read(copy)
-        return entry if has_only_damaged_bodies(entry) else None
+            return self._search.read(copy)
 
     def continue_after(self, entry: Entry, slices: Iterable[bytes]) -> None:
         """Make the state after a damaged entry the snapshot, so that the entry is needed only for its bodies."""

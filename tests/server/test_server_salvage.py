@@ -1,5 +1,6 @@
 """A recovery keeps the newest snapshot, the unbroken log after it, and every intact body."""
 
+import random
 from functools import cache
 
 import pytest
@@ -14,6 +15,7 @@ from raftq.host.tuning import Tuning
 from raftq.server.replicas import manifest, recover
 from raftq.server.replicas.survivors import SurvivorReport, share_of
 from raftq.sim.environment.disk import SimulatedCrash
+from raftq.storage import batch_flips
 from raftq.storage.kept.format import TABLE_ROW_BYTES, file_name, read_rows
 from raftq.storage.segment import spare_name
 from raftq.storage.sizes import Sizes
@@ -122,6 +124,7 @@ LARGE = [b"large %d" % number + b"." * 400_000 for number in range(2)]
 def with_large_messages():
     async def send(client):
         await client.create_queue("orders")
+        await client.subscribe("orders", "filtered", filter={"kind": "another"})
         for number, body in enumerate(LARGE):
             await client.send("orders", ORDERS[number])
             await client.send("orders", body, key=b"its key", headers={"kind": "its header"})
@@ -170,6 +173,73 @@ def test_more_damage_beside_a_large_body_is_a_gap(distance):
         disk.zero(path, position + distance, position + distance + 8)
         _, report = force(world, "n1", accepts_loss=True)
         assert offsets(report.losses.dropped) == [(1, 5)]
+
+
+SMALL = [b"small %05d" % number + b"." * 30 for number in range(5_000)]
+
+
+@cache
+def with_a_full_batch():
+    """Its columns are too large for trying each bit."""
+
+    async def send(client):
+        await client.create_queue("orders")
+        await client.send_many("orders", SMALL, keys=[body[:11].upper() for body in SMALL])
+        await client.send("orders", ORDERS[0])
+
+    return StoppedCluster(("n1",), send, tuning=Tuning())
+
+
+def test_a_flipped_bit_among_many_small_bodies_costs_no_later_entry(monkeypatch):
+    monkeypatch.setattr(batch_flips, "SEARCHED_PAYLOAD_BYTES", 1_000)
+    with with_a_full_batch().copy() as world:
+        disk = world.machines["n1"].disk
+        disk.flip_bit(*find_body(disk, SMALL[3]))
+        _, report = force(world, "n1", accepts_loss=True)
+        assert not report.losses.dropped_entries
+        assert offsets(report.losses.ranges) == [(0, len(SMALL))]
+        world.start()
+        expect_orders(world, ORDERS[:1])
+
+
+@pytest.mark.parametrize(
+    ("near", "distance"),
+    [
+        (SMALL[0], -len(SMALL) * 16 + 41),
+        (SMALL[0], -len(SMALL) * 12 + 40),
+        (SMALL[0], -1_000),
+        (b"SMALL 04000", 0),
+    ],
+    ids=["body_length", "key_length", "key_hash", "key"],
+)
+def test_a_flipped_bit_beside_many_small_bodies_is_corrected(near, distance):
+    with with_a_full_batch().copy() as world:
+        disk = world.machines["n1"].disk
+        path, position = find_body(disk, near)
+        disk.flip_bit(path, position + distance)
+        _, report = force(world, "n1")
+        assert report.published == len(SMALL) + 1
+
+
+@pytest.mark.parametrize("is_filtered", [False, True])
+def test_damaged_compressed_headers_are_a_gap_only_if_a_filter_reads_them(is_filtered, monkeypatch):
+    monkeypatch.setattr(batch_flips, "SEARCHED_PAYLOAD_BYTES", 1_000)
+    noise = random.Random(1).randbytes(3_000)
+
+    async def send(client):
+        await client.create_queue("orders", compression="zstd")
+        if is_filtered:
+            await client.subscribe("orders", "filtered", filter={"kind": "another"})
+        await client.send("orders", noise + bytes(3_000), headers={"kind": "its header"})
+        await client.send("orders", ORDERS[0])
+
+    with StoppedCluster(("n1",), send, tuning=Tuning()).copy() as world:
+        disk = world.machines["n1"].disk
+        disk.flip_bit(*find_body(disk, noise[100:120]))
+        _, report = force(world, "n1", accepts_loss=True)
+        assert bool(report.losses.dropped_entries) == is_filtered
+        world.start()
+        expect_orders(world, [] if is_filtered else ORDERS[:1])
 
 
 def test_a_gap_in_finished_messages_needs_no_consent():

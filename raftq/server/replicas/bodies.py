@@ -21,6 +21,7 @@ from raftq.queue.commands.losses import DiscardLost, LostRange, encode_discard_l
 from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.ranges import RangeSet
 from raftq.raft.entry import COMMANDS, Buffer, Entry, commands
+from raftq.storage.entry_flips import has_only_damaged_bodies
 from raftq.storage.kept.files import KeptFiles
 from raftq.storage.kept.format import TABLE_ROW_BYTES, KeptFile, PlacementKey, file_name, number_of
 from raftq.storage.kept.salvage import intact_batches
@@ -49,11 +50,25 @@ def salvage_log(disk: Disk, directory: str, *, incarnation: int) -> SalvagedLog:
     """
     log = SalvagedLog(disk, directory, incarnation=incarnation)
     with suppress(RaftqError):  # The log then ends before that entry.
-        while (entry := log.next_with_damaged_bodies()) is not None:
+        while (entry := log.next_damaged()) is not None:
+            if not has_only_damaged_bodies(entry, is_filtered=False):
+                break
             replay = replayed(log, QueueMachine())
-            replay.apply(entry)
+            # A list, because every step must be taken.
+            filtered = [_is_filtered(replay.machine, step.header) for step in replay.steps(entry)]
+            if any(filtered) and not has_only_damaged_bodies(entry, is_filtered=True):
+                break
             log.continue_after(entry, replay.machine.snapshot())
     return log
+
+
+def _is_filtered(machine: QueueMachine, header: bytes) -> bool:
+    """Whether a command publishes to a partition whose filters read the messages' headers."""
+    if not _is_stamp(header):
+        return False
+    stamp = batch.read_stamp(header)
+    state = machine.partition_state(stamp.queue, stamp.partition)
+    return state is not None and state.filters.matcher is not None
 
 
 class SalvagedBodies:
@@ -307,9 +322,13 @@ def _partitions_of(machine: QueueMachine) -> Iterator[tuple[PlacementKey, Partit
 
 def _publishes(entry: Entry) -> Iterator[tuple[batch.Stamp, Buffer]]:
     for header, body in commands(entry) if entry.kind == COMMANDS else ():
-        if len(header) == batch.STAMP_BYTES and header[0] == batch.PUBLISH:
+        if _is_stamp(header):
             with suppress(RaftqError):
                 yield batch.read_stamp(header), body
+
+
+def _is_stamp(header: bytes) -> bool:
+    return len(header) == batch.STAMP_BYTES and header[0] == batch.PUBLISH
 
 
 def _stop_of(found: StoredBatch) -> Offset:
