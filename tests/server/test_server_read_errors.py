@@ -254,6 +254,35 @@ def test_unreadable_kept_files_lose_no_settled_message(names):
         assert all(find(disk, b"settled long ago") for disk in disks(world))
 
 
+def with_unreadable_kept_files(world):
+    """Make a follower unable to read any kept file, even a new one, and return its disk."""
+    world.carry_out(age)
+    world.run(5)
+    name = next(name for name in NAMES if name != world.leader(1))
+    disk = world.machines[name].disk
+    disk.unreadable.add(".kept")
+    scrub(world, name)
+    return disk
+
+
+def test_a_node_that_reads_no_repaired_kept_file_back_stops():
+    with World(groups=1, tuning=TUNING) as world:
+        with_unreadable_kept_files(world)
+        world.until(lambda: world.failures, 2 * EXIT_SECONDS)
+        assert "check the disk" in str(world.failures[0])
+
+
+def test_repairs_that_cannot_be_read_back_do_not_pile_up():
+    with World(groups=1, tuning=TUNING) as world:
+        disk = with_unreadable_kept_files(world)
+        before = len(kept_paths(disk))
+        world.run(EXIT_SECONDS - 2)
+        assert len(kept_paths(disk)) <= before + 1
+        disk.unreadable.clear()
+        wait_until_healthy(world)
+        world.carry_out(check_all_is_there)
+
+
 def test_a_single_server_outlives_a_bad_sector_that_has_only_settled_messages(monkeypatch):
     monkeypatch.setattr("raftq.host.repair.kept._SOLE_REREAD_MICROS", 3_000_000)
     real = SimFile.read

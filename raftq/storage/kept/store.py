@@ -15,12 +15,14 @@ Rules:
    lost entries, or a snapshot from a peer, leaves the replica incomplete instead of silently lacking messages.
 4. A file that is damaged, or that the manifest does not list, is not deleted until the replica is
    complete. Until then it may hold the last copy of a batch.
+5. A file is listed only if it can be read back. On a disk that fails all reads, a repair would otherwise
+   store the same batches in every pass, and that would count as progress until the disk was full.
 
 Long operations are generators, which yield the bytes of each step, or 0 while they wait for the disk.
 """
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
@@ -32,6 +34,7 @@ from raftq.storage.damage import LogDamage
 from raftq.storage.kept.files import DamagedBatches, KeptFiles
 from raftq.storage.kept.format import (
     MANIFEST,
+    KeptFile,
     KeptManifest,
     PlacementKey,
     encode_manifest,
@@ -295,6 +298,7 @@ class KeptStore:
         new_files = []
         if writer.added_bytes:
             file = yield from writer.finish()
+            self._read_back(file)
             new_files.append(file)
         while self._marks.synced_commit_index < dead_through:  # Rule 2.
             if self._marks.shortage is not None:
@@ -311,6 +315,12 @@ class KeptStore:
         if copied is not None and copied.after <= self.complete_through:
             self._copied_through = max(self._copied_through, copied.through)
         yield from self.save()
+
+    def _read_back(self, file: KeptFile) -> None:
+        """Read the last byte of a new file (rule 5). Raises: OSError."""
+        path = f"{self._directory}/{file_name(file.number)}"
+        with closing(self._disk.open(path)) as stored:
+            stored.read(file.size - 1, 1)
 
     def save(self) -> Iterator[int]:
         """Make the manifest durable, and then delete the files that it no longer lists."""
