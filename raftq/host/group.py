@@ -274,7 +274,9 @@ class Group:
         retention = ReplicaRetention(
             self, self._clock, tuning, propose, reclaimer, copy_lock, node_level
         )
-        checker = SnapshotChecker(self, self.snapshotter.take_now)
+        checker = SnapshotChecker(
+            self, snapshot_now=self.snapshotter.take_now, transfer_leadership=self._transfer_to_any
+        )
         self.maintenance: Maintenance = Maintenance(
             self, repair, retention, reclaimer, transfers, loader, checker
         )
@@ -547,6 +549,10 @@ class Group:
             if self.raft.role is Role.LEADER:
                 self.raft.transfer_leadership(replica)
             self.wake_for_maintenance()
+
+    def _transfer_to_any(self) -> None:
+        """Transfer leadership to a healthy follower, if this replica leads and has one."""
+        self.leadership.transfer.begin(reachable=self.nodes.values())
 
     def stop(self) -> None:
         """Stop the replica and fail its waiting proposals and reads."""

@@ -549,6 +549,21 @@ def test_a_rejected_snapshot_is_replaced_in_an_idle_group(fault, caplog):
         assert ("snapshot is damaged" in caplog.text) == (fault != "read error")
 
 
+def test_a_leader_that_can_read_no_snapshot_lets_another_send_one():
+    with World(groups=1, tuning=TUNING) as world:
+        world.leader(1)
+        world.kill("n3")
+        world.carry_out(age)
+        world.run(3)
+        for name in "n1", "n2":  # Or the leader would send the entries from its memory.
+            world.kill(name)
+        world.start("n1", "n2")
+        world.run(2)
+        world.machines[world.leader(1)].disk.unreadable.add("group-1/snapshot-")
+        world.start("n3")
+        world.until(lambda: world.digests_agree(1), 20)
+
+
 def test_an_error_while_a_received_snapshot_is_loaded_passes(monkeypatch):
     verify = SnapshotWriter.verify
 

@@ -8,6 +8,8 @@ Rules:
 1. A snapshot that fails its checksum is no longer served. One that cannot be read is tried again first.
 2. A lost newest snapshot is replaced at once from the state in memory. Waiting for the next entry would
    leave the followers of an idle group without one.
+3. A leader that cannot read a snapshot transfers its leadership. Its disk may not read the replacement
+   either, and a follower gets a snapshot only from the leader.
 """
 
 from collections.abc import Callable, Iterator
@@ -29,11 +31,21 @@ _REPLACE_BACKOFF_MICROS: Final = Backoff(first=SECOND, limit=60 * SECOND)
 
 
 class SnapshotChecker:
-    """Checks one replica's suspect snapshots. `snapshot_now` begins one of the current state."""
+    """Checks one replica's suspect snapshots.
 
-    def __init__(self, group: ReplicaView, snapshot_now: Callable[[], None]) -> None:
+    `snapshot_now` begins one of the current state. `transfer_leadership` does nothing on a follower.
+    """
+
+    def __init__(
+        self,
+        group: ReplicaView,
+        *,
+        snapshot_now: Callable[[], None],
+        transfer_leadership: Callable[[], None],
+    ) -> None:
         self._group = group
         self._snapshot_now = snapshot_now
+        self._transfer_leadership = transfer_leadership
         self._check: Iterator[int] | None = None
         """The check in progress. It yields the pause after each step, in microseconds."""
         self._next_step = NEVER
@@ -73,6 +85,7 @@ class SnapshotChecker:
             except OSError as error:
                 if waited >= READ_RETRY_MICROS:
                     self._reject(index, error)
+                    self._transfer_leadership()  # Rule 3.
                 else:
                     pause = next(pauses)
                     waited += pause
