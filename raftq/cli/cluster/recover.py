@@ -299,7 +299,11 @@ def _check_options(options: Mapping[str, object], groups: int) -> None:
 
 
 def _plan_all_groups(
-    replicas: list[ReplicaReport], skipped: list[GroupId], *, rejoins: bool, accepts_loss: bool
+    replicas: list[ReplicaReport],
+    skipped: list[GroupId],
+    *,
+    rejoins: bool,
+    accepts_loss: bool = False,
 ) -> _RecoveryPlan:
     """Plan the recovery of every group that has a replica in one directory, except the `skipped` ones."""
     if absent := sorted(set(skipped) - {held.group for held in replicas}):
