@@ -296,8 +296,9 @@ def _confirmed_among(
             ]
         following = max(confirmed, key=_quality, default=None)
         if following is not None:
-            if following.is_intact:
-                term_ends.setdefault(following.term, index)
+            # A damaged entry's term counts if the fields on both sides of it are right: its index and its chain hash.
+            if following.is_intact or chain is not None:
+                term_ends[following.term] = max(index, term_ends.get(following.term, index))
             yield index, copies.index(following)
 
 

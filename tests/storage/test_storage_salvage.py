@@ -151,6 +151,25 @@ def test_a_damaged_unit_keeps_its_other_entries(directory):
     assert list(log.confirmed) == [1, 2, 4, 5, 7, 8, 9]
 
 
+def test_an_older_snapshot_does_not_limit_what_later_entries_of_its_term_confirm(directory):
+    entries = following(START, 1, 1, 1, 1, 1, 1, 2)
+    directory.write(entries)
+    directory.snapshot(entries[0])
+    directory.snapshot(entries[-1])
+    position = directory.position(entries[3].vectors[0])
+    directory.zero(position, position + 30)
+    assert directory.salvage()[1] == chains([*entries[:3], *entries[5:]])
+
+
+def test_a_damaged_body_at_the_end_of_a_term_costs_no_earlier_entry(directory):
+    """A patch has no commit marks."""
+    entries = following(START, 1, 2, 2, 2, 3)
+    directory.snapshot(entries[-1], resets=True)
+    data = b"".join(encode(Patch(GENESIS, tuple(entries)), INCARNATION))
+    (directory.path / patch_name(1, 5)).write_bytes(data.replace(b"<entry 4", b"=entry 4"))
+    assert directory.salvage()[1] == chains([*entries[:3], entries[4]])
+
+
 def test_an_entry_inside_a_message_is_not_taken_for_a_lost_one(directory):
     first = following(START, 1)
     foreign = following(START, 1, 1, 1, body=b"another cluster's")
