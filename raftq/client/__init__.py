@@ -7,7 +7,7 @@
 - `transport/`: URLs, connections, routing, retries and sessions.
 - `reading/`: reads of logs and keys. `message_walk`, `browse`: inspect messages without delivering them.
 - `sharing`: concurrent calls share a request. `single_flight`: they share a lookup or an opening.
-- `variables`: sets a context variable for a block.
+- `arguments`: copies arguments that are read later. `variables`: sets a context variable for a block.
 - `message`, `options`, `results`: received messages, arguments and administrative results.
 - `losses`, `loss_scope`: whether a received message is lost, and cancelling its handler then.
 - `encryption`, `tracing`, `ledger`, `hybrid_clock`: optional features and message timestamps.

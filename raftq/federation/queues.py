@@ -8,7 +8,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
-from copy import copy
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import Any, TypeVar, Unpack, cast, get_args
@@ -20,6 +19,7 @@ from raftq.client.administration.existing import (
     log_differences,
 )
 from raftq.client.administration.unread import check_read
+from raftq.client.arguments import own_argument
 from raftq.client.compat.pickles import added_fields_of
 from raftq.client.options import QueueOptions, Start, read_queue_options
 from raftq.client.producing.receipts import Receipt
@@ -102,22 +102,13 @@ def _on_cluster(dead_letter: DeadLetter, cluster: str) -> FederatedDeadLetter:
     return FederatedDeadLetter(**values, cluster=cluster)
 
 
-def _own(argument: Result) -> Result:
-    """Copy a mapping, which the caller may change while the call waits. Other values are checked later."""
-    return cast("Result", dict(argument)) if isinstance(argument, Mapping) else argument
-
-
-def _own_options(options: QueueOptions) -> QueueOptions:
-    return cast("QueueOptions", {name: _own(value) for name, value in options.items()})
-
-
 def _own_positions(
     positions: Iterable[Receipt | tuple[int, int]],
 ) -> list[Receipt | tuple[int, int]]:
     """Copy positions, and any pair that is a list. Raises: InvalidArgument."""
     if not isinstance(positions, Iterable):
         raise InvalidArgument("expected a list of receipts, or of pairs (partition, offset)")
-    return [each if isinstance(each, Receipt) else copy(each) for each in positions]
+    return own_argument(list(positions))
 
 
 def _by_cluster(
@@ -231,7 +222,7 @@ class QueueAdministration:
                 if the queues to adopt differ from each other, or lack the encryption asked for.
         """
         registry, known = self._registry, None
-        options = _own_options(options)
+        options = own_argument(options)
         prefer = cast("Preference", parse_choice(prefer, get_args(Preference), "prefer"))
         check_exist_ok(exist_ok)
         read_queue_options(options)
@@ -425,7 +416,7 @@ class QueueAdministration:
 
     async def update_queue(self, name: str, **options: Unpack[QueueOptions]) -> FederatedQueue:
         """Change options on every part."""
-        options = _own_options(options)
+        options = own_argument(options)
         members = await self._parts(name)
         await extend_dead_letter_queue(self._registry, options, [each.name for each in members])
         parts = await apply_all(each.update_queue(name, **options) for each in members)
@@ -480,8 +471,8 @@ class QueueAdministration:
         expected: Mapping[str, str | None] | None = None,
     ) -> bool:
         """Change labels on every part, if the first part has the `expected` ones."""
-        changes = _own(changes)
-        expected = _own(expected)
+        changes = own_argument(changes)
+        expected = own_argument(expected)
         first, *others = await self._parts(name)
         if not await first.update_labels(name, changes, expected=expected):
             return False

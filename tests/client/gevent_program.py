@@ -58,6 +58,24 @@ def greenlets_share_a_client(queue):
     assert sorted(map(int, bodies(queue))) == list(range(300))
 
 
+def greenlets_share_arguments(queue):
+    body, headers = bytearray(), {}
+    with client.producer(queue) as producer:
+        calls = [
+            lambda: client.send(queue, body, headers=headers),
+            lambda: client.send_many(queue, (memoryview(body),), headers=[headers]),
+            lambda: producer.submit(body, headers=headers),
+        ]
+
+        def send(number):
+            body[:] = headers["number"] = b"%d" % number
+            calls[number % 3]()
+
+        gevent.joinall([gevent.spawn(send, number) for number in range(10)], raise_error=True)
+    stored = [(each.body, each.headers["number"]) for each in client.reader(queue, follow=False)]
+    assert sorted(stored) == [(b"%d" % number,) * 2 for number in range(10)]
+
+
 def a_wait_does_not_block_the_hub(queue):
     waiting = gevent.spawn(client.receive, queue, wait=600)
     gevent.spawn_later(0.05, client.send, queue, b"1")
@@ -157,6 +175,7 @@ def closed_clients_leave_no_descriptors(queue):
 
 for check in (
     greenlets_share_a_client,
+    greenlets_share_arguments,
     a_wait_does_not_block_the_hub,
     a_timeout_or_a_kill_ends_a_call,
     an_interrupted_call_loses_no_message,

@@ -35,6 +35,7 @@ from raftq.client.administration.subscribing import (
     warn_of_newer_filter,
 )
 from raftq.client.administration.unread import check_read
+from raftq.client.arguments import own_argument
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
 from raftq.client.filter_text import mistaken_patterns
@@ -234,10 +235,7 @@ class Administration:
         Raises: QueueNotFound; InvalidArgument for too many or too long labels.
         """
         labels: dict[str, Any] = {"changes": changes, "expected": expected or {}}
-        for field, given in labels.items():
-            if isinstance(given, Mapping):  # The node refuses anything else.
-                labels[field] = dict(given)
-        request = ops.UPDATE_LABELS(name=name, **labels)
+        request = ops.UPDATE_LABELS(name=name, **own_argument(labels))
         return (await self._call(request))["queue"] is not None
 
     async def delete_queue(self, name: str, *, force: bool = False) -> None:

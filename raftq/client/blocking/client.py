@@ -22,6 +22,7 @@ from raftq.client.blocking.reader import BlockingReader
 from raftq.client.blocking.transaction import BlockingTransaction
 from raftq.client.blocking.wrappers import (
     BlockingWrapper,
+    bind,
     blocking,
     blocking_factory,
     blocking_receive,
@@ -150,7 +151,8 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
         receipt = self._lone_sends.send(bridge, queue, message)
         if receipt is not None:
             return receipt
-        return bridge.run(self._inner.send(queue, body, key=key, headers=headers, **options))
+        bound = bind(self._inner.send, queue, body, key=key, headers=headers, **options)
+        return bridge.run(bound())
 
     send_many = blocking(AsyncClient.send_many)
     append = blocking(AsyncClient.append)

@@ -7,7 +7,9 @@ from types import GenericAlias, TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from raftq.client.api import AsyncBlock
+from raftq.client.arguments import own_argument
 from raftq.client.blocking.bridge import Bridge
+from raftq.env.threads import current_hub
 
 Arguments = ParamSpec("Arguments")
 Inner = TypeVar("Inner")
@@ -49,6 +51,17 @@ class BlockingBlock(BlockingWrapper[InnerBlock]):
         self._bridge.run(self._inner.__aexit__(kind, error, trace))
 
 
+def bind(method: Callable[..., Result], /, *args: object, **kwargs: object) -> partial[Result]:
+    """Bind the arguments of a call that the client's thread will begin.
+
+    A thread is blocked until then. Under gevent, other greenlets run first, and could change what they share.
+    """
+    if current_hub() is not None:
+        args = own_argument(args)
+        kwargs = own_argument(kwargs)
+    return partial(method, *args, **kwargs)
+
+
 def blocking(
     method: Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[_Wrapper, Arguments], Result]:
@@ -56,7 +69,8 @@ def blocking(
     name = method.__name__
 
     def call(self: _Wrapper, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
-        result: Result = self._bridge.run(getattr(self._inner, name)(*args, **kwargs))
+        bound = bind(getattr(self._inner, name), *args, **kwargs)
+        result: Result = self._bridge.run(bound())
         return result
 
     return _described(call, method, inspect.signature(method))
@@ -69,10 +83,11 @@ def blocking_factory(
     name, is_async = method.__name__, inspect.iscoroutinefunction(method)
 
     def call(self: _Wrapper, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
-        bridge, bound = self._bridge, getattr(self._inner, name)
+        bridge = self._bridge
+        bound = bind(getattr(self._inner, name), *args, **kwargs)
         if is_async:
-            return kind(bridge, bridge.run(bound(*args, **kwargs)))
-        return kind(bridge, bridge.call(partial(bound, *args, **kwargs)))
+            return kind(bridge, bridge.run(bound()))
+        return kind(bridge, bridge.call(bound))
 
     return _described(call, method, inspect.signature(method).replace(return_annotation=kind))
 
