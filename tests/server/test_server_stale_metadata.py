@@ -76,6 +76,11 @@ async def change(client):
     await client.create_queue("new")
     await client.delete_queue("reused")
     await client.create_queue("reused")
+    await client.send("reused", b"x", key=b"k")
+    async with client.reader("reused", cursor="audit") as reader:
+        await anext(reader)
+        await reader.commit()
+    await client.nack(await client.receive("reused"), reject=True)
 
 
 async def listed(client):
@@ -104,7 +109,28 @@ async def administered(client):
     assert await client.purge_queue("reused") == 0
 
 
-SCENARIOS = [listed, named, produced, sent, administered]
+async def cursors_listed(client):
+    assert list(await client.cursors("reused")) == ["audit"]
+
+
+async def keys_listed(client):
+    assert await client.largest_keys("reused") == []
+
+
+async def letters_listed(client):
+    assert len(await client.dead_letters("reused")) == 1
+
+
+SCENARIOS = [
+    listed,
+    named,
+    produced,
+    sent,
+    administered,
+    cursors_listed,
+    keys_listed,
+    letters_listed,
+]
 
 
 @pytest.mark.usefixtures("released_client")

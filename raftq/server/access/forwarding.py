@@ -12,7 +12,6 @@ from raftq.server.access.guard import AccessServices, denied
 from raftq.server.access.trail import SENT
 from raftq.server.dead_letters.rights import QuotaCharge
 from raftq.server.routing.dispatcher import serves
-from raftq.server.routing.freshness import LOOKUP_SECONDS
 from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
@@ -80,8 +79,7 @@ class ForwardingAccess:
     @serves(ops.DEAD_LETTER_SOURCES)
     async def _sources(self, call: ServerCall, fields: ops.FindSources) -> ops.Sources:
         """Return the candidate source queues whose encryption keys the caller may use on this dead-letter queue."""
-        call.queue(fields["name"])
-        freshness = await call.catch_up(LOOKUP_SECONDS)
+        freshness = await call.catch_up_on(fields["name"])
         machine, caller = call.metadata, call.request.principal
         self._policy.refresh()
 

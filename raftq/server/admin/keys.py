@@ -29,6 +29,7 @@ _READ_BYTES_MAX: Final = 32 * MIB
 
 @serves(ops.LARGEST_KEYS)
 async def _largest_keys(call: ServerCall, fields: ops.GetKeys) -> ops.Keys:
+    await call.catch_up_on(fields["name"])
     queue, name, limit = call.queue(fields["name"]), fields["subscription"], fields["limit"]
     if not levels.FAIR_QUEUES.at(call.metadata.level):
         return {"keys": []}

@@ -135,6 +135,7 @@ async def _redrive(call: ServerCall, fields: ops.Redrive) -> ops.Redriven:
 
 @serves(ops.DEAD_LETTERS)
 async def _dead_letters(call: ServerCall, fields: ops.ListLetters) -> ops.Letters:
+    await call.catch_up_on(fields["name"])
     queue = call.queue(fields["name"])
     only, after = fields.get("partition"), fields.get("after_offset")
     check_partitions(queue, [] if only is None else [only])

@@ -140,6 +140,8 @@ async def _cancel(call: ServerCall, fields: ops.Cancel) -> ops.Cancelled:
 
 @serves(ops.CURSORS)
 async def _cursors(call: ServerCall, fields: ops.GetCursors) -> ops.Cursors:
+    if not fields.get("id"):
+        await call.catch_up_on(fields["name"])
     queue, after = known_queue(call, fields), fields.get("after")
     parts, found = by_group(queue), ops.Cursors(cursors={})
     if after is not None:

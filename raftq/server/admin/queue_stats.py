@@ -18,7 +18,6 @@ from raftq.metadata import Queue
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.queues import visible_after
 from raftq.server.routing.dispatcher import serves
-from raftq.server.routing.freshness import LISTING_SECONDS, LOOKUP_SECONDS
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.failures import is_failing
 from raftq.server.stats.hosted import numbers_in
@@ -43,9 +42,8 @@ class QueueStatsOperation:
 
     @serves(ops.QUEUE_STATS)
     async def _queue_stats(self, call: ServerCall, fields: ops.GetStats) -> ops.Stats:
-        if (name := fields.get("name")) is not None:
-            call.queue(name)
-        freshness = await call.catch_up(LISTING_SECONDS if name is None else LOOKUP_SECONDS)
+        name = fields.get("name")
+        freshness = await (call.catch_up() if name is None else call.catch_up_on(name))
         for tries_left in reversed(range(_OUTDATED_TRIES + 1)):
             page, cursor = await _page(call, fields)
             parts = _parts(call, page)

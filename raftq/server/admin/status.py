@@ -24,7 +24,6 @@ from raftq.server.replicas.manifest import moved_aside
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.eager import EagerSignal
-from raftq.server.routing.freshness import LOOKUP_SECONDS
 from raftq.server.routing.leaders import voter_nodes
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
@@ -73,9 +72,7 @@ class StatusOperations:
             call.answer_encoded(self._cluster_routes()[1])
         elif fields.get("fresh") is None or not self._router.is_reachable(METADATA_GROUP):
             self._router.metadata()  # It says why a node has none.
-            call.queue(name)
-            # With the former id of a recreated queue, the client would be told that it does not exist.
-            freshness = await call.catch_up(LOOKUP_SECONDS)
+            freshness = await call.catch_up_on(name)
             return {**self._routes(name), **freshness}
         return self._routes(name)
 

@@ -19,7 +19,7 @@ from raftq.server.buffers.responses import MemoryNeed
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.calls import NodeCalls
 from raftq.server.routing.eager import EagerSignal
-from raftq.server.routing.freshness import LISTING_SECONDS, MetadataFreshness
+from raftq.server.routing.freshness import LISTING_SECONDS, LOOKUP_SECONDS, MetadataFreshness
 from raftq.server.routing.metadata_changes import LEADERLESS, ChangeFilter, MetadataWaiters
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
@@ -108,6 +108,14 @@ class ServerCall:
         elif freshness.is_behind or (freshness.is_starting and not self.request.is_cancelled):
             raise Busy("this node is catching up with the metadata group", retry_after=0.1)
         return {"unconfirmed": True}
+
+    async def catch_up_on(self, name: str) -> ops.Freshness:
+        """As `catch_up`, for a read of one queue. With the former id of a recreated queue, it would find nothing.
+
+        Raises: QueueNotFound, Busy.
+        """
+        self.queue(name)
+        return await self.catch_up(LOOKUP_SECONDS)
 
     async def check_missing(self, error: QueueNotFound) -> None:
         """Check that a group has not missed a queue merely because this node gave it a name's former id.
