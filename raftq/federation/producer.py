@@ -60,6 +60,7 @@ class _WaitingMessage(NamedTuple):
     body: bytes
     envelope: Envelope
     is_awaited: bool
+    until: float
     added: asyncio.Future[asyncio.Future[FederatedReceipt]]
 
 
@@ -245,9 +246,10 @@ class FederatedProducer:
             self._check_open()
         if self._max_bytes is not None and len(body) > self._max_bytes:
             await self._check_size(len(body))
+        until = self._registry.now() + self._registry.timeout
         if self._bytes < BUFFER_BYTES and not self._waiting:
-            return self._add(body, envelope, is_awaited=is_awaited)
-        message = _WaitingMessage(body, envelope, is_awaited, asyncio.Future())
+            return self._add(body, envelope, until, is_awaited=is_awaited)
+        message = _WaitingMessage(body, envelope, is_awaited, until, asyncio.Future())
         self._waiting.append(message)
         self._hurry()
         return await message.added
@@ -255,18 +257,19 @@ class FederatedProducer:
     def _add_waiting(self) -> None:
         """Add the waiting messages for which there is space, in order. Only their callers wake up."""
         while self._waiting and self._bytes < BUFFER_BYTES:
-            body, envelope, is_awaited, added = self._waiting.popleft()
+            body, envelope, is_awaited, until, added = self._waiting.popleft()
+            if not (is_awaited and self._outage):  # In an outage, the wait counts for a `send`.
+                until = self._registry.now() + self._registry.timeout
             if not added.cancelled():
                 try:
                     self._check_open()
-                    added.set_result(self._add(body, envelope, is_awaited=is_awaited))
+                    added.set_result(self._add(body, envelope, until, is_awaited=is_awaited))
                 except RaftqError as error:
                     added.set_exception(error)
 
     def _add(
-        self, body: bytes, envelope: Envelope, *, is_awaited: bool
+        self, body: bytes, envelope: Envelope, until: float, *, is_awaited: bool
     ) -> asyncio.Future[FederatedReceipt]:
-        until = self._registry.now() + self._registry.timeout
         message = _SubmittedMessage(body, envelope, asyncio.Future(), until, is_awaited)
         self._registry.resources.producers.add(self)
         self._buffer.append(message)

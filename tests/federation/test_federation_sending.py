@@ -150,3 +150,22 @@ def test_freed_space_wakes_only_the_submitters_that_fit(monkeypatch, flush):
         assert set(map(type, refused)) == {raftq.InvalidArgument}
 
     simulate(scenario, members="ab")
+
+
+@pytest.mark.parametrize("linger", [None, 0.1])
+def test_sends_behind_a_full_buffer_end_within_their_timeout(monkeypatch, linger):
+    monkeypatch.setattr("raftq.federation.producer.BUFFER_BYTES", 1)
+    monkeypatch.setattr("raftq.client.producing.producer.BUFFER_BYTES", 1)
+
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a"])
+        async with world.client(timeout=3) as new, new.producer("q", linger=linger) as producer:
+            await producer.send(b"")
+            world.power_loss("a")
+            async with asyncio.timeout(4.5):
+                results = await asyncio.gather(
+                    *map(producer.send, numbered(6)), return_exceptions=True
+                )
+        assert [each.outcome for each in results[1:]] == ["not_applied"] * 5
+
+    simulate(scenario, members="ab")

@@ -97,6 +97,7 @@ class _WaitingMessage(NamedTuple):
     body: bytes
     envelope: Envelope
     is_awaited: bool
+    began_us: int
     added: asyncio.Future[BatchPosition]
 
 
@@ -160,6 +161,8 @@ class Producer:
         """Until then `_info` may be much older than `REFRESH_US`, while a refresh is under way."""
         self._buffered = 0
         self._waiting: deque[_WaitingMessage] = deque()
+        self._stored_at = 0
+        """When a batch was last stored while messages waited for space. Their timeouts start again then."""
         self._failures = SubmitFailures(queue)
         self._has_unknown = False
         self._is_closed = True
@@ -479,28 +482,44 @@ class Producer:
             self._check_size(len(body))
         if not self._waiting and self._buffered >= BUFFER_BYTES:
             self._seal_all()
-        message = _WaitingMessage(body, envelope, is_awaited, self._loop.create_future())
-        self._waiting.append(message)
+        added: asyncio.Future[BatchPosition] = self._loop.create_future()
+        began_us = self._clock.monotonic()
+        self._waiting.append(_WaitingMessage(body, envelope, is_awaited, began_us, added))
         self._add_waiting()
-        return await message.added
+        return await added
 
-    def _add_waiting(self) -> None:
-        """Add the waiting messages for which there is space, in order. Only their callers wake up."""
+    def _add_waiting(self, failure: RaftqError | None = None) -> None:
+        """Add the waiting messages for which there is space, in order. Only their callers wake up.
+
+        `failure` is the error of the batch that has freed the space.
+        """
         while self._waiting and self._buffered < BUFFER_BYTES:
             message = self._waiting.popleft()
             if message.added.cancelled():
                 continue
             try:
-                self._check_open()
+                message.added.set_result(self._add_waited(message, failure))
             except RaftqError as error:
                 message.added.set_exception(error)
-            else:
-                message.added.set_result(
-                    self._add(message.body, message.envelope, message.is_awaited)
-                )
-                if self._waiting and self._buffered >= BUFFER_BYTES:
-                    # The others would wait for the linger of batches that cannot grow.
-                    self._loop.call_soon(self._seal_all)
+            if self._waiting and self._buffered >= BUFFER_BYTES:
+                # The others would wait for the linger of batches that cannot grow.
+                self._loop.call_soon(self._seal_all)
+
+    def _add_waited(self, message: _WaitingMessage, failure: RaftqError | None) -> BatchPosition:
+        """Add a message that has waited. A `send` gets only what is left of its timeout. Raises: RaftqError."""
+        self._check_open()
+        if not message.is_awaited:
+            return self._add(message.body, message.envelope, is_awaited=False)
+        until = max(message.began_us, self._stored_at) + self._seconds_us
+        # Its deadline would become that of the later messages in its batch.
+        is_late = until - self._clock.monotonic() < self._seconds_us // 2
+        if is_late and failure is not None and failure.retriable:
+            raise type(failure)(
+                str(failure), outcome="not_applied", retry_after=failure.retry_after
+            )
+        batch, position = self._add(message.body, message.envelope, is_awaited=True)
+        batch.until = min(batch.until, until)
+        return batch, position
 
     def _add(self, body: bytes, envelope: Envelope, is_awaited: bool) -> BatchPosition:
         """Add a message to its partition's open batch."""
@@ -673,7 +692,9 @@ class Producer:
             self._refresh_at = self._clock.monotonic()
             self._stale_until = self._refresh_at + REFRESH_US
         if self._waiting:
-            self._add_waiting()
+            if batch.error is None:
+                self._stored_at = self._clock.monotonic()
+            self._add_waiting(batch.error)
         if send_queue.open is not None and self._linger is None and not send_queue.is_backlogged:
             self._seal(send_queue)
         if self._is_closed:
