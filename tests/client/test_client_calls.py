@@ -377,3 +377,47 @@ async def test_close_sends_the_acks_of_a_consumer_whose_close_was_cancelled(clie
     await client.close()
     assert await admin.receive("q", wait=3) == []
     assert not list(client._resources.consumers)
+
+
+@simulated
+async def test_a_full_key_index_fails_only_the_submits_of_new_keys(client, admin, monkeypatch):
+    monkeypatch.setattr("raftq.queue.producing.admit.MAX_INDEXED_KEYS", 2)
+    await admin.create_queue("q", partitions=1, retain="log", index_keys=True)
+    await client.send("q", b"", key=b"old")
+    producer = await client.producer("q", linger=1).open()
+    keys = [b"old", b"fits", b"new", None, b"fits", b"newer", b"old"]
+    results = await outcomes([await producer.submit(b"", key=key) for key in keys])
+    refused = {at: each for at, each in enumerate(results) if isinstance(each, errors.RaftqError)}
+    assert list(refused) == [2, 5]
+    assert {(type(each), each.failed) for each in refused.values()} == {
+        (errors.InvalidArgument, ())
+    }
+    assert [each.key for each in await stored(admin)][1:] == [
+        key for key in keys if key not in {b"new", b"newer"}
+    ]
+
+
+@simulated
+async def test_sends_behind_a_full_buffer_end_within_their_timeout(client, admin, monkeypatch):
+    await admin.create_queue("q", partitions=1, max_messages=1)
+    await client.send("q", b"fills the queue")
+    monkeypatch.setattr(producing, "BUFFER_BYTES", 1)
+    async with asyncio.timeout(client.timeout + 2):
+        early = [asyncio.create_task(client.send("q", b"body")) for _ in range(5)]
+        await asyncio.sleep(client.timeout * 0.75)
+        late = asyncio.create_task(client.send("q", b"body"))
+        results = await outcomes(early)
+    async with asyncio.timeout(client.timeout * 0.75 + 2):
+        results += await outcomes([late])
+    assert {(type(each), each.outcome) for each in results} == {(errors.QueueFull, "not_applied")}
+
+
+@simulated
+async def test_sends_behind_a_full_buffer_wait_while_others_are_stored(client, admin, monkeypatch):
+    await admin.create_queue("q", partitions=1, max_messages=1)
+    monkeypatch.setattr(producing, "BUFFER_BYTES", 1)
+    sending = asyncio.gather(*(client.send("q", b"body") for _ in range(6)))
+    while not sending.done():
+        await asyncio.sleep(client.timeout / 2)
+        await admin.ack(await admin.receive("q"))
+    assert [each.offset for each in await sending] == list(range(6))

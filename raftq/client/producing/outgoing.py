@@ -411,6 +411,5 @@ class OutgoingBatch:
                 str(error),
                 outcome=error.outcome,
                 retry_after=error.retry_after,
-                failed=error.failed,
             ) from error.__cause__
         return self.published

@@ -50,6 +50,8 @@ def _at_fault(batch: OutgoingBatch, error: RaftqError, queue: QueueInfo) -> Sequ
     """Return the positions of the messages that are known to be at fault."""
     if len(batch.bodies) == 1:
         return [0]
+    if error.failed:  # Only the node knows which keys a full key index lacks.
+        return [at for at in error.failed if at in range(len(batch.bodies))]
     if isinstance(error, QueueFull):
         return []
     if isinstance(error, MessageTooLarge):
@@ -58,10 +60,6 @@ def _at_fault(batch: OutgoingBatch, error: RaftqError, queue: QueueInfo) -> Sequ
     prioritized = [at for at, priority in enumerate(batch.priorities or ()) if priority]
     if prioritized and queue.config.get("priorities", 1) == 1:
         return prioritized
-    # A full key index refuses new keys, which only the node can tell from others. Finding them takes
-    # requests for each one, so without a fixed deadline a bulk load would take hours to fail.
-    if queue.indexes_keys and batch.is_bounded and len(set(batch.keys or ())) > 1:
-        return []
     return range(len(batch.bodies))  # They share every other option that a queue may refuse.
 
 

@@ -642,6 +642,7 @@ class SendQueue:
         if error.outcome == "not_applied" and batch.may_be_applied:
             # The latest attempt was not applied, but an earlier one may have been.
             error = type(error)(str(error), outcome="unknown", retry_after=error.retry_after)
+        error.failed = ()  # A node's are positions in a batch, which no caller knows.
         batch.fail(error)
         if self._admission_request is not None and self.is_idle:
             self._cancel_admission_request()

@@ -585,15 +585,20 @@ class QueueAdmission:
         room, in_flight = MAX_INDEXED_KEYS - len(versions), tail.messages if tail else 0
         if in_flight + batch.count <= room:
             return None
-        new = versions.count_new(column(body, batch, "key_hash") or ())
+        key_hashes = column(body, batch, "key_hash") or ()
+        new_keys = versions.new_keys(key_hashes)
+        new = len(new_keys)
         if not new or in_flight + new <= room:
             return None
         if new <= room and self._in_flight[0][0] < index:
             return Later(self._in_flight[0][0])
+        # A producer sends the other messages again. A transaction, which has no producer, fails whole.
+        excess = set(new_keys[max(room, 0) :]) if batch.producer else set()
         return InvalidArgument(
             f"queue {batch.queue}, partition {batch.partition} has {len(versions)} keys, and {new} "
             f"more would exceed the limit of {MAX_INDEXED_KEYS} with index_keys; send new keys to "
-            "another queue, with more partitions, or set forget_keys and delete keys"
+            "another queue, with more partitions, or set forget_keys and delete keys",
+            failed=tuple(at for at, key_hash in enumerate(key_hashes) if key_hash in excess),
         )
 
     def _check_unknown_producer(self, batch: Header, partition: Partition) -> RaftqError | None:

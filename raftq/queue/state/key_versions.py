@@ -60,8 +60,9 @@ class KeyVersions:
                 return list(zip(hashes[at:], offsets[at:], strict=True))
         return []
 
-    def count_new(self, key_hashes: Iterable[int]) -> int:
-        return sum([self.get(each) is None for each in dict.fromkeys(key_hashes) if each])
+    def new_keys(self, key_hashes: Iterable[int]) -> list[int]:
+        """Return the hashes that are not indexed, each once and in order. Hash 0 is no key."""
+        return [each for each in dict.fromkeys(key_hashes) if each and self.get(each) is None]
 
     def publish(self, key_hashes: Iterable[int], base: int, duplicates: Iterable[int]) -> None:
         """Record a batch at offset `base`, except the positions in `duplicates`. Hash 0 is no key."""
