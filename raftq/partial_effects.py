@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from typing import TypeVar, cast
 
 from raftq.errors import RaftqError
-from raftq.outcomes import combined
+from raftq.outcomes import combined, own_copy
 
 Result = TypeVar("Result")
 
@@ -19,7 +19,7 @@ def after_effect(*, has_effect: bool = True) -> Iterator[None]:
     except RaftqError as error:
         if not has_effect or error.outcome == "unknown":
             raise
-        partly = combined([error])  # This copies it, since other calls may have the same error.
+        partly = own_copy(error)
         partly.outcome = "unknown"
         raise partly from error
 

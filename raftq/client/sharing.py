@@ -24,13 +24,12 @@ Rules:
 
 import asyncio
 from collections.abc import Hashable, Sequence
-from copy import copy
 from enum import Enum, auto
 from functools import partial
 from typing import Final, Generic, Protocol, TypeVar
 
 from raftq.env import Clock
-from raftq.errors import RaftqError
+from raftq.outcomes import own_copy
 
 Item = TypeVar("Item")
 Item_contra = TypeVar("Item_contra", contravariant=True)
@@ -235,12 +234,3 @@ class RequestCoalescer(Generic[Item, Result]):
 
     async def _send_alone(self, member: SharedCall[Item, Result]) -> Result:
         return await self._kind.send_alone(member.item, self._clock.monotonic() - member.began_us)
-
-
-def own_copy(error: Exception) -> Exception:
-    """Copy an error for one of several members. Callers change errors, and each needs its own traceback."""
-    if not isinstance(error, RaftqError):
-        return error  # It may be impossible to copy.
-    copied = copy(error)
-    copied.__cause__ = error.__cause__
-    return copied

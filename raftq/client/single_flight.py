@@ -15,8 +15,8 @@ from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 from typing import Generic, TypeVar
 
-from raftq.client.sharing import own_copy
 from raftq.errors import RaftqError, Timeout
+from raftq.outcomes import own_copy
 
 Result = TypeVar("Result")
 

@@ -17,9 +17,7 @@ from raftq.batch import read_header, with_queue
 from raftq.client.encryption import OVERHEAD_BYTES
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.ports import SECOND_US
-from raftq.client.producing.encoding import (
-    Envelope,
-)
+from raftq.client.producing.encoding import Envelope
 from raftq.client.producing.identity import ProducerIdentity
 from raftq.client.producing.many import Results, after_splits
 from raftq.client.producing.outgoing import OutgoingBatch
@@ -112,10 +110,6 @@ class PartProducer(Producer):
         self._follow_metadata()
         added_bytes = 0 if self._seal_body is None else OVERHEAD_BYTES
         return max(map(len, bodies)) + added_bytes > self._max_message_bytes
-
-    async def confirm_limit(self) -> None:
-        """Look `max_message_bytes` up, in case it was raised. Raises: RaftqError."""
-        await self._confirm_limit()
 
     def try_send(
         self, messages: EncodedMessages, *, is_bounded: bool

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftq.calls.format import Call, encode, shortest_body, with_arguments_of
 from raftq.client.options import Moment, duration_us, parse_timestamp_us, shown
 from raftq.client.ports import SECOND_US
-from raftq.client.producing.encoding import check_extras
+from raftq.client.producing.encoding import checked_key
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.task_options import key_bytes
@@ -127,7 +127,7 @@ class Task(Generic[Arguments, Result]):
             overrides = overrides._replace(priority=priority)
         if key is not None:
             overrides = overrides._replace(key=key_bytes(key, "key"))
-            check_extras([overrides.key], None)
+            checked_key(overrides.key)
         if queue is not None:
             self._tasks.check_declared(queue)
             # The registry creates each queue to suit the tasks and keys that it is told about.

@@ -7,7 +7,7 @@ from typing import Any, Final
 from raftq.calls.timing import Timing, micros_of
 from raftq.client.options import duration_us, read_options, shown
 from raftq.client.ports import SECOND_US
-from raftq.client.producing.encoding import check_extras
+from raftq.client.producing.encoding import checked_headers, checked_key
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument
@@ -120,5 +120,6 @@ def _message_headers(
     if not isinstance(body, bytes):
         raise InvalidArgument(f"body is bytes, not {type(body).__name__}; encode it first")
     read_options({"priority": priority}, 0)
-    check_extras([key], [headers])
+    checked_key(key)
+    checked_headers(headers)
     return dict(headers or {})

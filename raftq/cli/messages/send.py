@@ -28,7 +28,7 @@ from raftq.cli.messages.send_json import MessageParser
 from raftq.cli.messages.send_progress import InputSender, SendProgress
 from raftq.client.client import AsyncClient
 from raftq.client.options import read_options
-from raftq.client.producing.encoding import check_extras
+from raftq.client.producing.encoding import checked_headers, checked_key
 from raftq.env.clock import RealClock
 from raftq.errors import InvalidArgument
 from raftq.text.parsing import parse_timestamp
@@ -198,7 +198,8 @@ def _shared(
     """
     keys = key.encode("utf-8", "surrogateescape") if key is not None else None
     headers = _headers(header)
-    check_extras([keys], [headers])
+    checked_key(keys)
+    checked_headers(headers)
     others["deliver_at"] = parse_timestamp(at) if at is not None else None
     read_options({k: v for k, v in others.items() if v is not None}, RealClock().wall())
     options = {"keys": keys, "headers": headers, **others}

@@ -12,9 +12,7 @@ from raftq.batch import Headers
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.options import MessageOptions
 from raftq.client.ports import SECOND_US
-from raftq.client.producing.encoding import (
-    envelope_of,
-)
+from raftq.client.producing.encoding import envelope_of
 from raftq.client.producing.lifetimes import warn_if_one_never_due
 from raftq.client.producing.outgoing import OutgoingBatch, sent_batch
 from raftq.client.producing.receipts import Receipt, receipt_of

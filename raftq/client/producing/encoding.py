@@ -104,16 +104,6 @@ def checked_key(key: object) -> bytes:
     return key
 
 
-def check_extras(
-    keys: Sequence[bytes | None] | None, headers: Sequence[Headers | None] | None
-) -> None:
-    """Validate keys and headers that are sent later. Raises: InvalidArgument."""
-    for key in keys or ():
-        checked_key(key)
-    for item in headers or ():
-        checked_headers(item)
-
-
 def envelope_of(
     key: bytes | None, headers: Headers | None, options: Mapping[str, Any], clock: Clock
 ) -> Envelope:

@@ -9,9 +9,7 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
-from raftq.client.producing.encoding import (
-    MessageColumns,
-)
+from raftq.client.producing.encoding import MessageColumns
 from raftq.client.producing.outgoing import BatchLimits, OutgoingBatch
 from raftq.client.producing.receipts import Receipt, Receipts
 from raftq.errors import RaftqError

@@ -25,6 +25,7 @@ from raftq.client.producing.encoding import (
 from raftq.errors import RaftqError
 from raftq.ids import ClusterId, Offset, Partition, ProducerId, QueueId
 from raftq.limits import MAX_BATCH_MESSAGES
+from raftq.outcomes import own_copy
 from raftq.queue_options import FILTERS_KEY, filter_bits
 from raftq.wire.requests import Published
 
@@ -405,11 +406,6 @@ class OutgoingBatch:
         """
         assert self.is_done, "not done yet: await it"
         if self.published is None:
-            error = self.error
-            assert error is not None
-            raise type(error)(
-                str(error),
-                outcome=error.outcome,
-                retry_after=error.retry_after,
-            ) from error.__cause__
+            assert self.error is not None
+            raise own_copy(self.error)
         return self.published

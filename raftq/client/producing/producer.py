@@ -64,7 +64,6 @@ from raftq.errors import (
     InvalidArgument,
     MessageTooLarge,
     ProducerFenced,
-    QueueFull,
     QueueNotFound,
     RaftqError,
 )
@@ -421,7 +420,7 @@ class Producer:
         try:
             batches, positions = self._put_all(messages)
         except MessageTooLarge:
-            await self._confirm_limit()
+            await self.confirm_limit()
             batches, positions = self._put_all(messages)
         return await collect(batches, positions)
 
@@ -478,7 +477,7 @@ class Producer:
 
     async def _add_later(self, body: bytes, envelope: Envelope, is_awaited: bool) -> BatchPosition:
         if len(body) > self._max_message_bytes:
-            await self._confirm_limit()
+            await self.confirm_limit()
             self._check_size(len(body))
         if not self._waiting and self._buffered >= BUFFER_BYTES:
             self._seal_all()
@@ -685,10 +684,7 @@ class Producer:
             self._has_unknown |= batch.error.outcome == "unknown"
             if batch.submitted:
                 self._failures.add(batch.error, batch.submitted)
-        if isinstance(batch.error, QueueFull):  # Its limits may be lower than they were.
-            self._refresh_at = self._clock.monotonic()
-            self._router.refresh_soon(self.queue)
-        elif isinstance(batch.error, MessageTooLarge):  # It may have gained a filter.
+        if isinstance(batch.error, MessageTooLarge):  # It may have gained a filter.
             self._refresh_at = self._clock.monotonic()
             self._stale_until = self._refresh_at + REFRESH_US
         if self._waiting:
@@ -711,8 +707,8 @@ class Producer:
         if self._is_closed:
             raise InvalidArgument(f"the producer for {self.queue!r} is closed; open another one")
 
-    async def _confirm_limit(self) -> None:
-        """Look `max_message_bytes` up. A refusal here reaches no node, so nothing else would reveal a higher one."""
+    async def confirm_limit(self) -> None:
+        """Internal: look `max_message_bytes` up. A refusal here reaches no node, which would reveal a higher one."""
         recent = await self._router.recent_queue(self.queue, self._seconds)
         self._check_open()
         self._follow_metadata()

@@ -4,13 +4,13 @@ A node refuses whole batches, and may do so by an option that the client has not
 """
 
 from collections.abc import Sequence
-from copy import copy
 from typing import NamedTuple
 
 from raftq.client.producing.many import cut
 from raftq.client.producing.outgoing import OutgoingBatch, full_at
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, RaftqError
+from raftq.outcomes import own_copy
 
 
 class BatchPart(NamedTuple):
@@ -74,4 +74,4 @@ def check_not_held_back(batch: OutgoingBatch) -> None:
     refused = batch.refused_keys or {}
     for key in batch.keys or ():
         if key in refused:
-            raise copy(refused[key])
+            raise own_copy(refused[key])

@@ -9,9 +9,7 @@ from typing import Final, NamedTuple
 from raftq.batch import key_hash
 from raftq.batch.conditions import NONE, AppendCondition
 from raftq.client.options import check_number
-from raftq.client.producing.encoding import (
-    MessageColumns,
-)
+from raftq.client.producing.encoding import MessageColumns
 from raftq.client.producing.producer import too_large_error
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router

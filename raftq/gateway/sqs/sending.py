@@ -12,7 +12,6 @@ import msgspec
 
 from raftq.client.originals import OriginalPosition
 from raftq.client.producing.receipts import Receipt
-from raftq.client.sharing import own_copy
 from raftq.errors import RaftqError
 from raftq.gateway.federation import partition_name
 from raftq.gateway.sqs import attributes, content, scopes
@@ -31,6 +30,7 @@ from raftq.gateway.sqs.errors import (
 from raftq.gateway.sqs.message_ids import message_id, sequence_number
 from raftq.gateway.sqs.publishing import NO_DELAY, OutgoingMessage
 from raftq.gateway.sqs.sqs_queue import MAX_MESSAGE_BYTES, SqsQueue
+from raftq.outcomes import own_copy
 from raftq.reserved_names import SQS_HEADER_PREFIX
 from raftq.task_groups import together
 

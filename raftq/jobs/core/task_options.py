@@ -16,7 +16,7 @@ from uuid import UUID
 from raftq.calls.format import Call, scoped_dedup_id
 from raftq.client.options import check_names, duration_us, shown, text_bytes
 from raftq.client.ports import SECOND_US
-from raftq.client.producing.encoding import check_extras
+from raftq.client.producing.encoding import checked_key
 from raftq.errors import InvalidArgument
 from raftq.jobs.core.binding import SuppliedArgument, candidate_values, positional_names
 from raftq.jobs.core.template_fields import (
@@ -123,7 +123,7 @@ class DeclaredTask:
         if template is None:
             return None
         key = self._render(template, "key", args, kwargs)
-        check_extras([key], None)
+        checked_key(key)
         return key
 
     def dedup_id(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
