@@ -28,7 +28,6 @@ from raftq.client.producing.encoding import (
 from raftq.client.producing.producer import DEFAULT_WINDOW, check_batching
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
-from raftq.federation import receiving
 from raftq.federation.admin import FederationAdministration
 from raftq.federation.clusters.registry import ClusterOptions, Registry
 from raftq.federation.consumer import FederatedConsumer
@@ -37,6 +36,7 @@ from raftq.federation.message import AnyFederated, FederatedMessage, cluster_of
 from raftq.federation.moves import stalled
 from raftq.federation.producer import FederatedProducer
 from raftq.federation.queues import QueueAdministration
+from raftq.federation.receiving import FederatedReceiver
 from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender, SendCall
 from raftq.federation.sharding import ShardAdministration
 from raftq.federation.single_messages import SingleMessages
@@ -75,6 +75,7 @@ class BaseFederatedClient(
         self._registry = registry
         self.timeout = registry.timeout
         self._sender = FederatedSender(registry)
+        self._receiver = FederatedReceiver(registry)
         self._manage(registry.resources)
         registry.watch_move = stalled.watch  # Takes over a queue's move if that stalls.
         registry.keep_open = self._finalizer
@@ -207,24 +208,31 @@ class BaseFederatedClient(
             )
             return await tracing.receive(work, queue, subscription, None)
 
-        def take(member: MemberClient, count: int) -> Coroutine[Any, Any, list[Any]]:
-            return member.receive(
+        taken: dict[MemberClient, list[Any]] = {}
+
+        async def take(member: MemberClient, count: int) -> list[Any]:
+            taken[member] = await member.receive(
                 queue,
                 max_messages=count,
                 subscription=subscription,
                 visibility_timeout=visibility_timeout,
             )
+            return taken[member]
 
-        return await receiving.receive(
-            self._registry,
-            queue,
-            subscription,
-            take,
-            max_messages=max_messages,
-            wait=check_receive(max_messages, wait),
-            turn=self._registry.outside.entropy.bits(30),  # Selects the part to ask first.
-            subscriptions=self._subscriptions,
-        )
+        try:
+            return await self._receiver.receive(
+                queue,
+                subscription,
+                take,
+                max_messages=max_messages,
+                wait=check_receive(max_messages, wait),
+                turn=self._registry.outside.entropy.bits(30),  # Selects the part to ask first.
+                subscriptions=self._subscriptions,
+            )
+        except asyncio.CancelledError:
+            for member, messages in taken.items():
+                member.requeue(messages)
+            raise
 
     async def _by_cluster(
         self, items: Messages, work: Callable[[MemberClient, list[Any]], Coroutine[Any, Any, Any]]
@@ -311,8 +319,7 @@ class BaseFederatedClient(
             )
             return [member.qualify(each) for each in found]  # Appends ".CLUSTER" to each handle.
 
-        return await receiving.receive(
-            self._registry,
+        return await self._receiver.receive(
             queue,
             subscription,
             take,

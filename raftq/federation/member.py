@@ -19,6 +19,7 @@ from raftq import levels
 from raftq.client.consuming.following import FollowingSettling, queue_with_id
 from raftq.client.consuming.leases import Lease
 from raftq.client.consuming.receive import Receiver
+from raftq.client.consuming.settle import runs_of
 from raftq.client.lifetime import take_over
 from raftq.client.message import BaseMessage, NackOptions, Settler, WrapSettler
 from raftq.client.partitions import PartitionClient
@@ -392,6 +393,10 @@ class MemberClient(ClusterClient):
     def tolerant(self, consumer: Settler) -> Settler:
         """Wrap a consumer's acks and nacks, so that they do not wait for this cluster while it is down."""
         return _ConsumerSettler(consumer, self.run)
+
+    def requeue(self, messages: Sequence[BaseMessage]) -> None:
+        """Requeue messages that no caller has got, in the background and without counting a failure."""
+        self._settling.requeue(runs_of(messages))
 
     def qualify(self, lease: Lease) -> Lease:
         """Add the cluster's name to a lease's handle and message."""

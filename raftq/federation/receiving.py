@@ -1,5 +1,11 @@
 """Implements a federated client's `receive` and `lease`: it tries each part of the queue (its queue on one
 cluster) round-robin, and waits on all of them if none has a message.
+
+Rules:
+
+1. A waiting call looks for changed parts by starting over, about once a second. With many such calls each does
+   that less often. Otherwise they would leave the client no time for writes.
+2. As in one cluster, at most `WAITING_CALLS_MAX` calls wait on a subscription, and further ones queue behind them.
 """
 
 import asyncio
@@ -7,13 +13,19 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
+from weakref import WeakValueDictionary
 
+from raftq.client.consuming.receive import WAITING_CALLS_MAX, WATCH_SECONDS_MAX
+from raftq.client.transport.wait_queue import TimedSemaphore
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.member import MemberClient
 from raftq.federation.subscriptions import PartSubscriptions
 
 _RETRY_SECONDS: Final = 0.05
+_RENEWALS_PER_SECOND: Final = 200
+"""How many of one client's waiting calls start over in a second."""
+
 Item = TypeVar("Item")
 
 
@@ -39,55 +51,93 @@ def rotated(items: list[Item], turn: int) -> list[Item]:
     return items[turn:] + items[:turn]
 
 
-async def receive(
-    registry: Registry,
-    queue: str,
-    subscription: str,
-    take: Callable[[MemberClient, int], Coroutine[Any, Any, list[Item]]],
-    *,
-    max_messages: int,
-    wait: float,
-    turn: int,
-    subscriptions: PartSubscriptions | None = None,
-) -> list[Item]:
-    """Call `take` on each part for what is still wanted. Fails only if no part responds.
+class FederatedReceiver:
+    """Runs the `receive` and `lease` calls of one client."""
 
-    A `take` that would create the subscription needs `subscriptions`.
-    """
-    begun = responded = registry.now()
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._places = WeakValueDictionary[tuple[str, str], TimedSemaphore]()
+        """By queue and subscription, for as long as it has a call (rule 2)."""
+        self._watching_calls = 0
 
-    async def watch(member: MemberClient, seconds: float) -> None:
-        with suppress(RaftqError):  # The next `take` reports it.
-            await member.run(member.wait_for_messages(queue, subscription, seconds))
+    async def receive(
+        self,
+        queue: str,
+        subscription: str,
+        take: Callable[[MemberClient, int], Coroutine[Any, Any, list[Item]]],
+        *,
+        max_messages: int,
+        wait: float,
+        turn: int,
+        subscriptions: PartSubscriptions | None = None,
+    ) -> list[Item]:
+        """Call `take` on each part for what is still wanted. Fails only if no part responds.
 
-    while True:
-        layout = (await registry.lookup(queue)).layout
-        found: list[Item] = []
-        working = []
-        problem: RaftqError | None = None
+        A `take` that would create the subscription needs `subscriptions`.
+        """
+        registry = self._registry
+        begun = responded = registry.now()
+        places = self._places.setdefault((queue, subscription), TimedSemaphore(WAITING_CALLS_MAX))
+        has_place = False
         try:
-            if subscriptions is not None:
-                await subscriptions.ensure(queue, subscription, layout)
-        except ConnectionFailed as error:
-            problem = error
-        for member in () if problem else map(registry.member, rotated(layout.readable, turn)):
-            try:
-                found += await member.run(take(member, max_messages - len(found)))
-            except RaftqError as error:
-                if not (found or error.retriable or isinstance(error, QueueNotFound)):
-                    raise
-                problem = error
-                continue
-            working.append(member)
-            if len(found) >= max_messages:
-                break
-        now = registry.now()
-        if working or problem is None:
-            responded = now
-            if found or now >= begun + wait:
-                return found
-        elif now >= responded + registry.timeout:
-            raise problem
-        seconds = min(begun + wait - now, 2 * REFRESH_SECONDS) if working else _RETRY_SECONDS
-        watches = [partial(watch, each, seconds) for each in working]
-        await race([*watches, partial(asyncio.sleep, seconds)])
+            while True:
+                layout = (await registry.lookup(queue)).layout
+                found: list[Item] = []
+                working = []
+                problem: RaftqError | None = None
+                try:
+                    if subscriptions is not None:
+                        await subscriptions.ensure(queue, subscription, layout)
+                except ConnectionFailed as error:
+                    problem = error
+                names = [] if problem else rotated(layout.readable, turn)
+                for member in map(registry.member, names):
+                    try:
+                        found += await member.run(take(member, max_messages - len(found)))
+                    except RaftqError as error:
+                        if not (found or error.retriable or isinstance(error, QueueNotFound)):
+                            raise
+                        problem = error
+                        continue
+                    working.append(member)
+                    if len(found) >= max_messages:
+                        break
+                now = registry.now()
+                left = begun + wait - now
+                if working or problem is None:
+                    responded = now
+                    if found or left <= 0:
+                        return found
+                elif now >= responded + registry.timeout:
+                    raise problem
+                if working and not has_place:
+                    must_queue = places.is_full
+                    has_place = await places.acquire(left)
+                    if must_queue:
+                        responded = registry.now()
+                        continue  # Messages may have arrived meanwhile.
+                await self._watch(working, queue, subscription, seconds_max=left)
+        finally:
+            if has_place:
+                places.release()
+
+    async def _watch(
+        self, members: list[MemberClient], queue: str, subscription: str, *, seconds_max: float
+    ) -> None:
+        """Wait until one of the parts may have a message, or it is time to start over (rule 1)."""
+        if not members:
+            await asyncio.sleep(_RETRY_SECONDS)
+            return
+        seconds = max(2 * REFRESH_SECONDS, self._watching_calls / _RENEWALS_PER_SECOND)
+        seconds = min(seconds, seconds_max, WATCH_SECONDS_MAX)
+
+        async def watch(member: MemberClient) -> None:
+            with suppress(RaftqError):  # The next `take` reports it.
+                await member.run(member.wait_for_messages(queue, subscription, seconds))
+
+        watches = [partial(watch, each) for each in members]
+        self._watching_calls += 1
+        try:
+            await race([*watches, partial(asyncio.sleep, seconds)])
+        finally:
+            self._watching_calls -= 1
