@@ -8,7 +8,7 @@ from fake_server import K, run
 from support.server_world import CLIENT_PORT, World
 
 from raftq import AsyncClient
-from raftq.errors import SessionExpired, StaleReceipt, TransactionAborted
+from raftq.errors import QueueNotFound, SessionExpired, StaleReceipt, TransactionAborted
 
 TIMEOUT = 6.0
 
@@ -369,5 +369,36 @@ def test_a_burst_of_acks_does_not_hold_up_extensions():
             async with message.cancel_if_lost():
                 await asyncio.gather(*map(client.ack, others))
             assert now() > TIMEOUT
+
+    run(scenario)
+
+
+def test_a_waiting_consumer_reports_the_loss_of_its_deleted_queue_at_once():
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.send("q", b"x")
+        async with client.consumer("q") as consumer:
+            message = await anext(consumer)
+            await client.delete_queue("q", force=True)
+            with pytest.raises(QueueNotFound):
+                await anext(consumer)
+            assert await seconds_until_lost(message) == 0
+
+    with World("n1") as world:
+        world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("steps", [1, 2, 4, 8])
+def test_a_cancelled_close_still_requeues_what_was_prefetched(steps):
+    async def scenario(cluster):
+        async with filled(cluster, 5) as client:
+            consumer = await client.consumer("q", prefetch=5).open()
+            await (await anext(consumer)).ack()
+            closing = asyncio.create_task(consumer.close())
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            closing.cancel()
+            await asyncio.sleep(1)
+            assert len(await client.receive("q", max_messages=5)) == 4
 
     run(scenario)

@@ -25,7 +25,7 @@ def messages(source, *offsets):
 
 
 def ranges(in_hand):
-    return [(item.start, item.stop) for item in in_hand.runs().get("orders", ())]
+    return [(item.start, item.stop) for item in in_hand.ranges().get("orders", ())]
 
 
 def test_what_arrives_is_in_hand_until_it_is_settled():

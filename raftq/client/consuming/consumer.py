@@ -47,6 +47,7 @@ from raftq.client.consuming.settle import (
     Settling,
     SourceRange,
     by_batch,
+    by_target,
     is_failure,
     runs_of,
     sendable,
@@ -102,7 +103,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     `RaftqError` if the cluster is unavailable for longer than the client's timeout.
     """
 
-    _last_acks: asyncio.Task[None] | None = None
+    _rest_of_close: asyncio.Task[None] | None = None
 
     def __init__(
         self,
@@ -273,8 +274,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         async with self._closing:
             if self.is_open:
                 await self._shut_down(failure)
-            elif self._last_acks is not None:
-                await asyncio.shield(asyncio.gather(self._last_acks, return_exceptions=True))
+            elif self._rest_of_close is not None:
+                await asyncio.shield(asyncio.gather(self._rest_of_close, return_exceptions=True))
 
     async def _shut_down(self, failure: BaseException | None) -> None:
         self.is_open = False
@@ -288,7 +289,20 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._unacked.end(unused)
         try:
             await self._stop_tasks()
-            await self._gate.close()
+            await self._settle_rest(unused, failure)
+        except asyncio.CancelledError:
+            self._rest_of_close = self._loop.create_task(self._finish_close(unused))
+            raise
+        finally:
+            self._unused = []
+            self._proxy.settler = DirectSettler(self._settling)
+            self._wake_reader.set()
+        await self._unregister()
+
+    async def _settle_rest(self, unused: list[AnyMessage], failure: BaseException | None) -> None:
+        """Send the last acks, requeue what the application never got, and nack the cause of a `failure`."""
+        await self._gate.close()
+        with suppress(RaftqError, TimeoutError):  # The visibility timeout requeues them.
             async with asyncio.timeout(self._seconds):
                 await self._acks.settle()
                 with suppress(StaleReceipt):
@@ -299,23 +313,11 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                     reason = sendable(str(failure) or type(failure).__name__)
                     [ranges] = self._unacked.ranges().values()
                     record_losses(self._unacked.within(ranges), "its consumer has nacked it")
-                    await self._settling.settle(self._unacked.runs(), NACK, reason=reason)
-        except (RaftqError, TimeoutError):
-            pass  # The visibility timeout requeues them.
-        except asyncio.CancelledError:
-            self._last_acks = self._loop.create_task(self._send_last_acks())
-            raise
-        finally:
-            self._unused = []
-            self._proxy.settler = DirectSettler(self._settling)
-            self._wake_reader.set()
-        await self._unregister()
+                    await self._settling.settle(by_target(ranges), NACK, reason=reason)
 
-    async def _send_last_acks(self) -> None:
+    async def _finish_close(self, unused: list[AnyMessage]) -> None:
         """Finish a close that was cancelled. The consumer stays registered, so that its client waits for this."""
-        with suppress(RaftqError, TimeoutError):
-            async with asyncio.timeout(self._seconds):
-                await self._acks.settle()
+        await self._settle_rest(unused, None)
         if not self.is_open:
             await self._unregister()
 
@@ -706,6 +708,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                         self._flow.assume_ready()
                     await self._reconnect.run(run_flow)
         except Exception as error:  # Any error must end the iteration.
+            self._keep_alive.extend_now()  # If the queue is gone, so are its deliveries.
             self._fail(error)
 
     async def _take(self, receiver: Receiver[AnyMessage], *, existing: bool) -> None:

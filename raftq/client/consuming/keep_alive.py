@@ -15,11 +15,12 @@ Rules:
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import chain
 from typing import Final, Generic
 
 from raftq.client.consuming.confirmations import is_known_lost, receipts_in, warn_of_losses
 from raftq.client.consuming.prefetch import PrefetchBuffer
-from raftq.client.consuming.settle import RangesByTarget, Settling, SourceRange
+from raftq.client.consuming.settle import RangesByTarget, Settling, SourceRange, by_target
 from raftq.client.consuming.skipped import SkippedMessages
 from raftq.client.consuming.unacked import UnackedMessages
 from raftq.client.losses import ENDED, SETTLING, UNCONFIRMED, UNSETTLED
@@ -98,8 +99,8 @@ class KeepAlive(Generic[AnyMessage]):
                 self._buffer.recall()
             extended_at = now
             self._expect_extension(now)
-            runs = self._unacked.runs()
             tracked = self._unacked.ranges()
+            runs = by_target(chain.from_iterable(tracked.values()))
             self._skipped.add_deliveries(runs)
             await asyncio.gather(
                 *(

@@ -9,10 +9,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from raftq.batch import Batch
-from raftq.client.consuming.settle import RangesByTarget, SourceRange
+from raftq.client.consuming.settle import SourceRange
 from raftq.client.message import BaseMessage, BatchSource, SinglesSource, Target
 from raftq.ids import GroupId, Offset
-from raftq.wire.requests import SettleItem
 
 
 class _TrackedSource:
@@ -27,15 +26,14 @@ class _TrackedSource:
         self.since: dict[int, int] = {}
         """When the application took each message, in order; only with `max_handling_time`."""
 
-    def items(self) -> Iterator[SettleItem]:
+    def ranges(self) -> Iterator[SourceRange]:
         """Yield the ranges that are still unacknowledged."""
         source, gone = self.source, self.gone
         start = gone.find(0)
         while start >= 0:
             stop = gone.find(1, start)
             stop = len(gone) if stop < 0 else stop
-            first, end = source.start + start, source.start + stop
-            yield SettleItem(source.partition, source.delivery, first, end)  # type: ignore[arg-type]  # Offsets are ints.
+            yield SourceRange(source, source.start + start, source.start + stop)
             start = gone.find(0, stop)
 
 
@@ -97,19 +95,11 @@ class UnackedMessages:
             found[source.target.group] += run.left
         return found
 
-    def runs(self) -> RangesByTarget:
-        """Return all tracked ranges."""
-        found: RangesByTarget = {}
-        for run in self._runs.values():
-            found.setdefault(run.source.target, []).extend(run.items())
-        return found
-
     def ranges(self) -> dict[Target, list[SourceRange]]:
-        """As `runs`, but with the sources."""
+        """Return all tracked ranges."""
         found: dict[Target, list[SourceRange]] = {}
         for source, run in self._runs.items():
-            ranges = found.setdefault(source.target, [])
-            ranges += [SourceRange(source, item.start, item.stop) for item in run.items()]
+            found.setdefault(source.target, []).extend(run.ranges())
         return found
 
     def within(self, ranges: Iterable[SourceRange]) -> list[BaseMessage]:
