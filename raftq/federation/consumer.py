@@ -56,6 +56,7 @@ class FederatedConsumer(Generic[AnyFederated]):
         self._readers = 0
         self._closing = asyncio.Lock()
         """A second close waits for the first, which may still be sending acks."""
+        self._rest_of_close: asyncio.Task[None] | None = None
         self.is_closed = False
 
     @property
@@ -93,6 +94,14 @@ class FederatedConsumer(Generic[AnyFederated]):
         trace: TracebackType | None,
     ) -> None:
         self.is_closed = True
+        try:
+            await self._close(error)
+        except asyncio.CancelledError:
+            # Otherwise the parts' consumers would keep their prefetched messages until the client closes.
+            self._rest_of_close = asyncio.create_task(self._close(None))
+            raise
+
+    async def _close(self, error: BaseException | None) -> None:
         async with self._closing:
             await self._shut_down(error)
 

@@ -50,3 +50,21 @@ def test_flush_and_close_cover_every_cluster():
         assert (await client.describe_queue("q")).in_flight == 0
 
     simulate(scenario, members="ab")
+
+
+@pytest.mark.parametrize("steps", [1, 2, 4, 8])
+def test_a_cancelled_close_still_closes_every_part(steps):
+    async def scenario(_world, client):
+        await client.create_queue("q", clusters=["a"])
+        await client.send_many("q", numbered(5))
+        consumer = await client.consumer("q", prefetch=5).open()
+        await (await anext(consumer)).ack()
+        closing = asyncio.create_task(consumer.close())
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        closing.cancel()
+        await asyncio.sleep(1)
+        assert len(await client.receive("q", max_messages=5)) == 4
+        assert not list(client._resources.consumers)
+
+    simulate(scenario, members="a")
