@@ -10,6 +10,8 @@ talks to the cluster as a client; see docs/decisions/0020-online-backup.md.
     credentials  encrypts the users with a passphrase
     cluster      the requests that a backup and a restore send
     cut          captures all partitions at one consistent point
+    comparison   finds how far a backup or standby equals its source
+    history      since when a cluster has not gone back in time
     saving       stores one partition's batches and state
     source       reads a saved partition back, for a restore
     placement    restores queues that share transactions into the same groups

@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from raftq import levels
+from raftq.backup.history import ClusterHistory
 from raftq.client.client import AsyncClient
 from raftq.client.compat import older_nodes
 from raftq.errors import (
@@ -55,6 +56,8 @@ class ClusterRequests:
         self.outside = client._outside  # noqa: SLF001
         self._router = client._router  # noqa: SLF001
         self._bytes_in_flight = 0
+        self.history = ClusterHistory()
+        """As of the last `catalog`. Concurrent calls of that could note their responses out of order."""
 
     async def call(self, request: ops.Call[ops.Reply], seconds: float | None = None) -> ops.Reply:
         """Send a request. `seconds` replaces the usual timeout."""
@@ -110,16 +113,20 @@ class ClusterRequests:
 
     async def catalog(self) -> tuple[ops.Catalog, int]:
         """Return the cluster's catalog (its queues and settings), and its time."""
+        now = self.outside.clock.monotonic
+        asked_at = now()
         try:
-            data, now = await self._pages(ops.BACKUP_CATALOG(position=0))
+            data, page = await self._pages(ops.BACKUP_CATALOG(position=0))
         except ProtocolError as error:
             raise older_nodes.too_old(levels.BACKUPS.requirement) from error
-        return msgspec.json.decode(data, type=ops.Catalog), now
+        self.history.note(page.get("history"), asked_at=asked_at, now=now())
+        return msgspec.json.decode(data, type=ops.Catalog), page["now"]
 
     async def users(self) -> bytes:
         return (await self._pages(ops.BACKUP_USERS(position=0)))[0]
 
-    async def _pages(self, first: ops.Call[ops.CatalogPage]) -> tuple[bytes, int]:
+    async def _pages(self, first: ops.Call[ops.CatalogPage]) -> tuple[bytes, ops.CatalogPage]:
+        """Return a whole document, and its last page."""
         data, digest = b"", b""
         while True:
             request: ops.Call[ops.CatalogPage] = ops.Call(first, position=len(data))
@@ -130,7 +137,7 @@ class ClusterRequests:
             data = data + page["data"] if not data or page["digest"] == digest else b""
             digest = page["digest"]
             if len(data) == page["size"]:
-                return data, page["now"]
+                return data, page
 
 
 @contextmanager

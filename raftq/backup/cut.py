@@ -12,7 +12,7 @@ group.
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.backup.cluster import ClusterRequests
 from raftq.client.compat import older_nodes
@@ -34,18 +34,36 @@ _CAPTURES_AT_ONCE: Final = 8
 """Requests to one group. They share a commit, which matters on slow disks."""
 
 
+class Leadership(NamedTuple):
+    """One term of one process as a group's leader. The log cannot go back during it."""
+
+    group: GroupId
+    term: int
+    run: int
+    """The process's random id, because a cold restore reuses terms. It is 0 before release 0.9.0."""
+
+
+def leadership_of(
+    group: GroupId, reply: ops.BackedUpBatches | ops.CapturedPartitions
+) -> Leadership:
+    return Leadership(group, reply["term"], reply.get("run", 0))
+
+
 @dataclass
 class CutPartition:
     """One partition at the cut. It has the offsets in [released, end)."""
 
-    group: GroupId
-    term: int
+    leadership: Leadership
     log_time: int
     released: int
     """Its truncation point: the log no longer has the offsets below it."""
     end: int
     revision: int = 0
     arrived: list[str] = field(default_factory=list)
+
+    @property
+    def group(self) -> GroupId:
+        return self.leadership.group
 
 
 async def read_batches(
@@ -239,7 +257,7 @@ class ConsistentCut:
             return
         for key, bounds, revision in zip(keys, reply["bounds"], reply["revisions"], strict=True):
             self.partitions[key] = CutPartition(
-                group, reply["term"], reply["log_time"], *bounds, revision
+                leadership_of(group, reply), reply["log_time"], *bounds, revision
             )
         for (_, row), following in zip(sent, reply["sequences"], strict=True):
             queue, partition, subscription, *_, sequence = row

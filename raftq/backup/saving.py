@@ -1,7 +1,7 @@
 """Stores one partition's batches and state in a backup. `create.py` has one saver for each partition.
 
 The batches are stored as *pieces*: objects with a range of offsets. A backup is incremental, because the
-saver reuses the previous backup's pieces once it has checked that the log continues them. It rewrites pieces
+saver reuses the previous backup's pieces as far as `comparison.py` proves that the log continues them. It rewrites pieces
 whose messages are mostly `folded`: finished, and reduced to a count in the partition's state.
 """
 
@@ -11,7 +11,8 @@ from typing import Final
 
 from raftq import levels
 from raftq.backup.cluster import ClusterRequests
-from raftq.backup.cut import CutPartition, Key, read_batches, read_state
+from raftq.backup.comparison import ComparedBatch, ComparisonFailed, CopyDiffers, proven_end
+from raftq.backup.cut import CutPartition, Key, Leadership, leadership_of, read_batches, read_state
 from raftq.backup.manifest import SavedPartition, SavedPiece
 from raftq.backup.transfers import Uploads
 from raftq.backup.verify import importable_parts
@@ -25,7 +26,6 @@ from raftq.queue.structures.ranges import RangeSet
 from raftq.wire import operations as ops
 
 _END: Final = 1 << 63
-_Batches = list[tuple[pieces.CopiedBatch, Header]]
 
 
 def _count(ranges: Iterable[tuple[int, int]]) -> int:
@@ -51,46 +51,49 @@ def _split_if_smaller(
     ]
 
 
-def _agreed_stop(stored: _Batches, retained: _Batches) -> int | None:
-    """The end of the last messages that both have, 0 if they share none, or None if some differ.
-
-    A batch equals the one-message batches that it was split into, because either side may have been split.
-    """
-    agreed_stop = 0
-    position = 0
-    for batch, header in retained:
-        stop = batch.base_offset + header.count
-        while position < len(stored):
-            other, other_header = stored[position]
-            other_stop = other.base_offset + other_header.count
-            if other.base_offset >= stop:
-                break
-            if other_stop > batch.base_offset:
-                # One message proves a batch, and comparing each would unpack it again and again.
-                is_proven = agreed_stop > min(batch.base_offset, other.base_offset)
-                if not is_proven and not _is_same_send(batch, header, other, other_header):
-                    return None
-                agreed_stop = min(stop, other_stop)
-            if other_stop > stop:
-                break
-            position += 1
-    return agreed_stop
-
-
-def _is_same_send(
-    one: pieces.CopiedBatch, one_header: Header, other: pieces.CopiedBatch, other_header: Header
-) -> bool:
-    """Whether two overlapping batches are equal, or one is a single message that was split from the other."""
-    if one.appended_at != other.appended_at:
+def _is_same_send(one: ComparedBatch, other: ComparedBatch, offset: int) -> bool:
+    """Whether two batches with this offset are equal, or one is a single message that was split from the other."""
+    if one.batch.appended_at != other.batch.appended_at:
         return False
-    if (one_header.count == 1) == (other_header.count == 1):
-        return one.base_offset == other.base_offset and one_header.checksum == other_header.checksum
-    offset = max(one.base_offset, other.base_offset)
-    try:
-        checksum = pieces.single_checksum(one, offset, one_header.queue)
-        return checksum == pieces.single_checksum(other, offset, other_header.queue)
-    except (NotInstalled, ProtocolError):
-        return False
+    if (one.header.count == 1) == (other.header.count == 1):
+        return one.offsets == other.offsets and one.header.checksum == other.header.checksum
+    return one.single_checksum(offset) == other.single_checksum(offset)
+
+
+class _SavedMessages:
+    """A partition's pieces, as a `ComparedCopy`."""
+
+    def __init__(self, uploads: Uploads, number: Partition, saved: list[SavedPiece]) -> None:
+        self._uploads = uploads
+        self._number = number
+        self._pieces = saved
+
+    def _last_piece_below(self, stop: int) -> SavedPiece | None:
+        return next((each for each in reversed(self._pieces) if each.ranges[0][0] < stop), None)
+
+    async def newest_below(self, stop: int) -> range:
+        piece = self._last_piece_below(stop)
+        if piece is None:
+            return range(0)
+        start, end = max(each for each in piece.ranges if each[0] < stop)
+        return range(start, min(end, stop))
+
+    async def match(self, source: ComparedBatch, offset: int) -> int:
+        piece = self._last_piece_below(offset + 1)
+        if piece is None or not any(start <= offset < stop for start, stop in piece.ranges):
+            return 0
+        await self._uploads.finish()
+        return await offload(self._match_in, piece, source, offset)
+
+    def _match_in(self, piece: SavedPiece, source: ComparedBatch, offset: int) -> int:
+        try:
+            stored = pieces.decode(self._uploads.repository.get(piece.digest), self._number)
+        except Corrupted as error:
+            raise ComparisonFailed from error
+        for saved in map(ComparedBatch._make, stored):
+            if offset in saved.offsets and _is_same_send(source, saved, offset):
+                return saved.offsets.stop
+        raise CopyDiffers
 
 
 class PartitionSaver:
@@ -106,8 +109,8 @@ class PartitionSaver:
         self._uploads = uploads
         self._queue, self._number = QueueId(key[0]), Partition(key[1])
         self._pieces = earlier
-        self._leader: tuple[GroupId, int] | None = None
-        """The group and term whose log the pieces are known to agree with."""
+        self._leader: Leadership | None = None
+        """The leader whose log the pieces are known to agree with."""
         self._audit_from = 0
         """Finished messages below this offset are no longer kept for audits, and may be left out."""
 
@@ -125,11 +128,11 @@ class PartitionSaver:
         while True:
             reply = await self._read(group, cut, self._stop, end)
             end, self._audit_from = min(end, reply["end"]), reply.get("audit_from", 0)
-            is_known = self._leader == (group, reply["term"])
-            if not is_known and self._pieces:
+            leader = leadership_of(group, reply)
+            if leader != self._leader and self._pieces:
                 await self._compare(group, cut, reply)
                 continue
-            self._leader = (group, reply["term"])
+            self._leader = leader
             if data := reply["data"]:
                 ranges = pieces.ranges_of(data, self._number)
                 self._pieces.append(SavedPiece(ranges, len(data), await self._uploads.put(data)))
@@ -138,42 +141,20 @@ class PartitionSaver:
                 return
 
     async def _compare(self, group: GroupId, cut: int, now: ops.BackedUpBatches) -> None:
-        """Keep the pieces only if this log continues them. A recovery can reuse offsets and queue ids.
+        """Keep only the pieces that are proven to equal this log. A recovery can reuse offsets and queue ids."""
 
-        Two logs that have the same batch at the same offset and time agree on all batches before it.
-        """
+        async def read(offsets: range) -> ops.BackedUpBatches:
+            return await self._read(group, cut, offsets.start, offsets.stop)
+
         # The log is truncated below the offset "released".
         self._pieces = [each for each in self._pieces if each.stop > now["released"]]
-        if self._stop > now["end"]:
-            self._pieces = []
-        while self._pieces:
-            last = self._pieces[-1]
-            position, retained = last.ranges[0][0], []
-            while position < last.stop:
-                reply = await self._read(group, cut, position, last.stop)
-                if reply["term"] != now["term"]:
-                    return
-                retained += pieces.decode(reply["data"], self._number) if reply["data"] else []
-                position = reply["stop"] if reply["data"] else last.stop
-            if not retained:
-                self._pieces.pop()
-                continue
-            await self._uploads.finish()
-            try:
-                data = await offload(self._uploads.repository.get, last.digest)
-                stored = pieces.decode(data, self._number)
-            except Corrupted:
-                stored = []
-            agreed_stop = await offload(_agreed_stop, stored, retained) if stored else None
-            if agreed_stop is None:
-                self._pieces = []
-            elif not agreed_stop:
-                self._pieces.pop()  # The log has none of its messages left.
-                continue
-            elif agreed_stop <= stored[-1][0].base_offset:
-                self._pieces.pop()  # Its last batches could not be compared.
-            break
-        self._leader = (group, now["term"])
+        proven = 0
+        if self._stop <= now["end"]:
+            saved = _SavedMessages(self._uploads, self._number, self._pieces)
+            with suppress(CopyDiffers, ComparisonFailed):
+                proven = await proven_end(read, self._number, saved, self._stop)
+        self._pieces = [each for each in self._pieces if each.stop <= proven]
+        self._leader = leadership_of(group, now)
 
     async def _compact(
         self, earlier: list[SavedPiece], folded: RangeSet, *, splits_first: bool
@@ -213,7 +194,7 @@ class PartitionSaver:
 
     async def finish(self, at: CutPartition, cut: int) -> SavedPartition:
         """Store what the cut has captured, and check that it is complete. Raises: Corrupted."""
-        if self._leader != (at.group, at.term) or self._stop < at.end:
+        if self._leader != at.leadership or self._stop < at.end:
             if at.released < at.end:
                 await self.copy(at.group, cut, lambda: None)
             else:

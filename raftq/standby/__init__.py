@@ -6,6 +6,7 @@ primary, as a backup does, and commits it on the standby as a numbered checkpoin
 
     selection    which queues are followed, and under which names
     queues       creates, claims, configures and deletes the standby queues
+    continuity   whether the primary continues a standby, or may have lost its messages
     partition    copies one partition's batches and states
     run          commits one checkpoint after another, until a commit fails
     mirror       repeats runs

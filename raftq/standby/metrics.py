@@ -30,6 +30,8 @@ class StandbyCollector(Collector):
             seconds.add_metric([name], math.inf if lag is None else lag)
             messages.add_metric([name], math.nan if each.messages is None else each.messages)
             followed.add_metric([name], each.problem is None)
+        for name in sorted(progress.orphans.keys() - progress.queues.keys()):
+            followed.add_metric([name], False)
         yield from (seconds, messages, followed)
         yield CounterMetricFamily(
             "raftq_mirror_copied_bytes", "Bytes sent to the standby.", value=progress.copied_bytes

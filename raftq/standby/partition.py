@@ -9,30 +9,19 @@ from typing import Any, Final
 
 from raftq import levels
 from raftq.backup.cluster import ClusterRequests
-from raftq.backup.cut import ConsistentCut, Key, read_batches, read_state
-from raftq.client.compat import older_nodes
-from raftq.errors import Corrupted, InvalidArgument, ProducerFenced, ProtocolError, QueueNotEmpty
+from raftq.backup.cut import ConsistentCut, Key, Leadership, leadership_of, read_batches, read_state
+from raftq.errors import Corrupted, InvalidArgument, ProducerFenced, QueueNotEmpty
 from raftq.ids import GENERATION_OFFSETS, GroupId, Partition, QueueId
 from raftq.limits import SECOND
 from raftq.partition_copy import PartitionCopy
 from raftq.queue.moving import delta, pieces, state_stream
+from raftq.standby.continuity import CannotFollow, Diverged, PrimaryHistory, StandbyMessages
 from raftq.standby.progress import StandbyProgress
-from raftq.standby.queues import CannotFollow
 from raftq.wire import operations as ops
 
 _END: Final = 1 << 63
 _SAME_CLOCK_MICROS: Final = SECOND // 2
 """A smaller difference may be the delay of a response, so timers keep their absolute times."""
-
-
-class Diverged(CannotFollow):
-    """The primary has lost messages that the standby has, so the standby may have their only copy."""
-
-    def __init__(self, partition: int) -> None:
-        super().__init__(
-            f"partition {partition} of the primary has lost messages that the standby has; promote "
-            "the standby to keep them, or delete it to copy the queue again"
-        )
 
 
 class FollowedPartition:
@@ -45,7 +34,10 @@ class FollowedPartition:
         row: ops.StandbyStatus,
         number: int,
         progress: StandbyProgress,
+        history: PrimaryHistory,
     ) -> None:
+        self._row = row
+        self._history = history
         self._progress = progress
         self._source, self._target = source, target
         self.key: Key = (row["source_queue"], number)
@@ -62,8 +54,8 @@ class FollowedPartition:
         self._copy = PartitionCopy((self._export, self._to), (self._import, self._to), self._count)
         self._has_begun = False
         self._group, self._cut = GroupId(0), 0
-        self._leader: tuple[GroupId, int] | None = None
-        """The group and term whose log is known to continue the standby's."""
+        self._leader: Leadership | None = None
+        """The leader whose log is known to continue the standby's."""
         self._compares = True
         """Whether the next save also fails if the primary needs a message that the standby has finished."""
         self._target_level = 0
@@ -83,8 +75,11 @@ class FollowedPartition:
     def _count(self, size: int) -> None:
         self._progress.copied_bytes += size
 
-    def located(self, group: GroupId, clock: int, *, target_level: int) -> None:
-        """Note the partition's group on the primary, and that group's log time minus the monotonic time."""
+    def located(
+        self, row: ops.StandbyStatus, group: GroupId, clock: int, *, target_level: int
+    ) -> None:
+        """Note the standby's status, the partition's group on the primary, and its log time minus the monotonic time."""
+        self._row = row
         self._group, self._source_time = group, clock
         self._target_level = target_level
 
@@ -94,7 +89,7 @@ class FollowedPartition:
             await self._copy.begin()
             self._has_begun = True
 
-    async def _follow(self, *, single_at: int | None = None) -> ops.FollowedPartition:
+    async def _follow(self, single_at: int | None = None) -> ops.FollowedPartition:
         request = ops.FOLLOW_PARTITION(
             source_queue=QueueId(self.key[0]), committed=self._first_generation, **self._to
         )
@@ -128,15 +123,18 @@ class FollowedPartition:
         start, log_time = request["start"], self._source_time + self._now()
         if start >= _END:
             return {"data": b"", "stop": 0, "end": 0, "log_time": log_time}
-        while (reply := await self._read(start, _END))["term"] != self._known_term():
-            await self._compare(reply["term"])
-        self._check_end(reply["end"], is_current=False)
+        while True:
+            reply = await self._read(range(start, _END))
+            self._check_end(reply["end"], is_current=False)
+            leader = leadership_of(self._group, reply)
+            if leader == self._leader:
+                break
+            await self._compare(leader)
         # A piece is the encoding in which a range of batches is transferred.
         data = reply["data"] and pieces.placed_after(reply["data"], start)
         return {"data": data, "stop": reply["stop"], "end": reply["end"], "log_time": log_time}
 
-    async def _read(self, start: int, stop: int) -> ops.BackedUpBatches:
-        offsets = range(start, stop)
+    async def _read(self, offsets: range) -> ops.BackedUpBatches:
         reply = await read_batches(
             self._source, self.key, offsets, group=self._group, cut=self._cut
         )
@@ -151,47 +149,16 @@ class FollowedPartition:
         if levels.REMOVAL.at(needed) and needed > self._target_level:
             raise CannotFollow(f"it needs feature level {needed}; upgrade the standby's cluster")
 
-    def _known_term(self) -> int | None:
-        return self._leader[1] if self._leader and self._leader[0] == self._group else None
+    async def _compare(self, leader: Leadership) -> None:
+        """Raise CannotFollow unless this leader's log continues the standby's; see `continuity.py`."""
 
-    async def _compare(self, term: int) -> None:
-        """Raise Diverged unless the primary's log continues the standby's. A forced recovery can reuse offsets.
+        async def is_unbroken() -> bool:
+            return await self._history.continues_under(leader, self._row)
 
-        Logs that agree on the last batch agree on those before.
-        """
         followed = await self._follow()
-        offset, checksum = followed["last_batch"]
-        if followed["copied"]:
-            reply = await self._read(offset, followed["copied"])
-            if reply["data"] and not await self._is_last_batch(reply, offset, checksum):
-                raise Diverged(self.key[1])
-        self._leader, self._compares = (self._group, term), True
-
-    async def _is_last_batch(self, reply: ops.BackedUpBatches, offset: int, checksum: int) -> bool:
-        """Whether the first batch in `reply` is the standby's last one, or either was split from the other."""
-        first, header = pieces.decode(reply["data"], Partition(self.key[1]))[0]
-        is_at_start = first.base_offset == offset
-        if is_at_start and header.checksum == checksum:
-            return True
-        # Only a partition that has opted in to feature level 6 or higher splits off a batch's first message.
-        may_be_single = first.base_offset > offset or levels.REMOVAL.at(reply.get("level", 0))
-        if not may_be_single:
-            return False
-        try:
-            # The checksum that its first message would have as a batch of its own.
-            single = pieces.single_checksum(first, first.base_offset, header.queue)
-        except ProtocolError:
-            return False  # A batch that cannot be unpacked is never split.
-        if header.count > 1:
-            return is_at_start and single == checksum
-        try:
-            followed = await self._follow(single_at=first.base_offset)
-        except InvalidArgument as error:
-            if not older_nodes.lacks_field(error, "single_at"):
-                raise
-            return True
-        # If the standby no longer stores the message, its next save finds out whether it is needed again.
-        return followed.get("single", single) == single
+        messages = StandbyMessages(self._follow, followed, saved_end=self._end or 0)
+        await messages.check(self._read, Partition(self.key[1]), is_unbroken)
+        self._leader, self._compares = leader, True
 
     def _check_end(self, end: int, *, is_current: bool) -> None:
         """Raise Diverged if the primary's end has gone back, or has jumped because its group restarted empty.
@@ -207,9 +174,9 @@ class FollowedPartition:
         """Send what the cut has captured. Returns the size of the state."""
         at = cut.partitions[self.key]
         self._group, self._cut = at.group, cut.numbers[at.group]
-        if at.term != self._known_term():
-            await self._compare(at.term)
         self._check_end(at.end, is_current=True)
+        if at.leadership != self._leader:
+            await self._compare(at.leadership)
         await self.copy_batches(at.end, self._cut)
         parts = read_state(self._source, self.key, group=self._group, cut=self._cut)
         state = b"".join([part async for part in parts])

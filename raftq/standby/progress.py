@@ -29,6 +29,8 @@ class StandbyProgress:
     queues: dict[str, QueueProgress] = field(default_factory=dict)
     incomplete: list[str] = field(default_factory=list)
     """Matching queues that are still being restored or copied into the primary."""
+    orphans: dict[str, str] = field(default_factory=dict)
+    """Why a standby is kept although the primary lacks its queue, by the standby's name."""
     generations: int = 0
     copied_bytes: int = 0
     error: str | None = None
@@ -40,7 +42,8 @@ class StandbyProgress:
 
     @property
     def problems(self) -> dict[str, str]:
-        return {name: each.problem for name, each in self.queues.items() if each.problem}
+        own = {name: each.problem for name, each in self.queues.items() if each.problem}
+        return self.orphans | own
 
     @property
     def followed(self) -> list[str]:

@@ -23,6 +23,7 @@ from raftq.errors import (
 )
 from raftq.ids import KEPT_RUN
 from raftq.queue_options import LINK_OPTIONS
+from raftq.standby.continuity import CannotFollow, PrimaryHistory, Unproven
 from raftq.standby.selection import QueueSelection
 from raftq.task_groups import at_most
 from raftq.wire import operations as ops
@@ -42,14 +43,13 @@ _KEPT: Final = (
 )
 
 
-class CannotFollow(Exception):
-    """One queue cannot be mirrored until the operator acts. The others go on."""
-
-
 class StandbyQueues:
     """The standby queues, as one run of the mirror knows and changes them. Methods raise RaftqError."""
 
-    def __init__(self, target: ClusterRequests, selection: QueueSelection, run: int) -> None:
+    def __init__(
+        self, target: ClusterRequests, selection: QueueSelection, run: int, history: PrimaryHistory
+    ) -> None:
+        self._history = history
         self._target = target
         self._selection = selection
         self._run = run
@@ -72,6 +72,8 @@ class StandbyQueues:
         if row is not None and row["source_queue"] != queue["id"]:
             if not _was_deleted(catalog, row) or row["source_queue"] > queue["id"]:
                 raise CannotFollow("its standby copies another queue; promote or delete that")
+            if not self._may_delete(row):
+                raise Unproven("its standby copies an earlier queue of that name")
             await self._delete(row)
             row = None
         if row is None:
@@ -179,12 +181,17 @@ class StandbyQueues:
             request = ops.UPDATE_STANDBY(id=known["id"], run=self._run, config=config)
             self.rows[name] = (await self._target.call_unless_full(request))["standby"]
 
-    async def delete_removed(self, catalog: ops.Catalog, dropped: list[ops.CatalogQueue]) -> None:
+    async def delete_removed(
+        self, catalog: ops.Catalog, dropped: list[ops.CatalogQueue]
+    ) -> dict[str, str]:
         """Delete the standbys of deleted queues. Call it once the others have those queues' last dead letters.
 
         The queues in `dropped` were deleted during the last checkpoint, so the others do not have their
         messages yet. Their standbys stay if they have a complete copy.
+
+        Returns why a standby stays although the primary lacks its queue, by the standby's name.
         """
+        problems = {}
         numbers = {each["id"] for each in dropped}
         staying = {each["id"] for each in catalog["queues"]} - numbers
 
@@ -192,12 +199,15 @@ class StandbyQueues:
             is_empty = row["source_queue"] in numbers and not row["generation"]
             if self._is_restored(catalog, row):
                 await self.keep(row)
+            elif _was_deleted(catalog, row) and not self._may_delete(row):
+                problems[row["name"]] = str(Unproven("the primary no longer has this queue"))
             elif is_empty or _was_deleted(catalog, row):
                 with suppress(ProducerFenced):  # It was promoted meanwhile.
                     await self._delete(row)
 
         rows = [row for row in self._ours(catalog) if row["source_queue"] not in staying]
         await at_most(_DELETES_AT_ONCE, map(settle, rows))
+        return problems
 
     def ahead_of(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
         """The standbys with partitions that the primary has lost, or created after this catalog."""
@@ -234,6 +244,10 @@ class StandbyQueues:
         names = map(self._selection.target_name, catalog["incomplete"] + catalog["imported"])
         return row["name"] in names and _was_deleted(catalog, row)
 
+    def _may_delete(self, row: ops.StandbyStatus) -> bool:
+        """Whether a deleted id is proven to be that of the standby's queue, or the standby has no copy to lose."""
+        return not row["generation"] or self._history.continues(row)
+
     async def _delete(self, row: ops.StandbyStatus) -> None:
         with suppress(QueueNotFound):
             await self._target.call(ops.CLAIM_STANDBY(id=row["queue"]["id"], run=self._run))
@@ -242,9 +256,9 @@ class StandbyQueues:
 
 
 def _was_deleted(catalog: ops.Catalog, row: ops.StandbyStatus) -> bool:
-    """Whether the primary has deleted the standby's queue.
+    """Whether the primary has deleted a queue with the id of the standby's queue.
 
-    False for a queue that a recovery of the primary has lost, as its id is unused again.
+    After a cold restore, that can have been another queue. Until then, the id of a lost queue is unused again.
     """
     number = row["source_queue"]
     is_known = row["source"] == catalog["cluster"] and number < catalog["next_queue"]

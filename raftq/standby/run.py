@@ -15,9 +15,10 @@ from raftq.backup.cut import ConsistentCut, FreezeTimeout, Key, partitions_by_gr
 from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueNotFound
 from raftq.ids import KEPT_RUN, GroupId
 from raftq.limits import MIB, SECOND
-from raftq.standby.partition import Diverged, FollowedPartition
+from raftq.standby.continuity import CannotFollow, Diverged, PrimaryHistory
+from raftq.standby.partition import FollowedPartition
 from raftq.standby.progress import QueueProgress, StandbyProgress
-from raftq.standby.queues import WAITING, CannotFollow, StandbyQueues
+from raftq.standby.queues import WAITING, StandbyQueues
 from raftq.standby.selection import QueueSelection
 from raftq.task_groups import at_most, together
 from raftq.wire import operations as ops
@@ -75,13 +76,14 @@ class MirrorRun:
         self._shared = shared
         self._source, self._target, self._progress = shared.source, shared.target, shared.progress
         self._now = shared.source.outside.clock.monotonic
+        self._history = PrimaryHistory(shared.source)
         self._queues: StandbyQueues | None = None
         self._followed: dict[int, _FollowedQueue] = {}
         self._retry_at: dict[int, int] = {}
         """By the primary's ids, the queues that have a problem."""
         self._revisions: dict[Key, tuple[int, int]] = {}
         """By the primary's queue id and partition, its change counter and its next offset."""
-        self._target_clock = self._generation = self._committed_at = 0
+        self._generation = self._committed_at = 0
         self._target_level = 0
         self._missing_since: dict[int, int] = {}
         """By the primary's ids, the queues that the last cuts have missed."""
@@ -113,7 +115,7 @@ class MirrorRun:
         await self._keep_diverged()
         for queue in self._dropped:
             self._progress.queues.pop(queue["name"], None)
-        await queues.delete_removed(catalog, self._dropped)
+        self._progress.orphans = await queues.delete_removed(catalog, self._dropped)
         # The primary's retention is paused during a cut, so it gets at least half of the time.
         return max(PAUSE_MICROS, pause, self._now() - began)
 
@@ -130,7 +132,7 @@ class MirrorRun:
             after = page["next"]
         if page["cluster"] == catalog["cluster"]:
             raise InvalidArgument("the standby and the primary are the same cluster")
-        self._target_clock = page["now"] - self._now()
+        self._history.target_clock = page["now"] - self._now()
         self._target_level = page.get("level", 0)
         # `KEPT_RUN` marks a standby that has messages which its primary has lost. `WAITING` means not promoted.
         changeable = [row for row in rows if row["run"] != KEPT_RUN]
@@ -149,7 +151,7 @@ class MirrorRun:
         if self._queues is None:
             highest = max([page["now"], shared.run, *(row["run"] for row in changeable)])
             shared.run = highest + 1 + self._target.outside.entropy.bits(16)
-            self._queues = StandbyQueues(self._target, shared.selection, shared.run)
+            self._queues = StandbyQueues(self._target, shared.selection, shared.run, self._history)
         self._queues.rows = {row["name"]: row for row in rows}
         claimed = {each.row["queue"]["id"] for each in self._followed.values()}
         if any(row["queue"]["id"] in claimed and not row["run"] for row in rows):
@@ -211,9 +213,13 @@ class MirrorRun:
         for number, group in enumerate(each.source["groups"]):
             if number == len(each.partitions):
                 each.partitions.append(
-                    FollowedPartition(self._source, self._target, each.row, number, self._progress)
+                    FollowedPartition(
+                        self._source, self._target, each.row, number, self._progress, self._history
+                    )
                 )
-            each.partitions[number].located(group, clocks[group], target_level=self._target_level)
+            each.partitions[number].located(
+                each.row, group, clocks[group], target_level=self._target_level
+            )
 
     async def _guarded(self, queue: ops.CatalogQueue, work: Awaitable[object]) -> None:
         """Leave the queue out for a while if it cannot be followed, and for good if it was deleted."""
@@ -256,7 +262,7 @@ class MirrorRun:
         ends = (self._revisions[queue["id"], at][1] for at in range(len(queue["groups"])))
         progress.messages = sum(max(end - copied.get(at, 0), 0) for at, end in enumerate(ends))
         is_standby = is_copy and row and row["state"] == "standby"
-        progress.cut_at = row["cut_at"] - self._target_clock if row and is_standby else None
+        progress.cut_at = row["cut_at"] - self._history.target_clock if row and is_standby else None
         if is_copy and row and row["state"] == "promoted":
             count = "1 message" if progress.messages == 1 else f"{progress.messages:,} messages"
             progress.problem = (
@@ -392,7 +398,7 @@ class MirrorRun:
         request = ops.COMMIT_STANDBYS(
             run=self._shared.run,
             generation=self._generation,
-            cut_at=max(cut_at + self._target_clock, 0),
+            cut_at=max(cut_at + self._history.target_clock, 0),
             ends={str(each.row["queue"]["id"]): each.ends for each in self._followed.values()},
         )
         await self._target.call(request)

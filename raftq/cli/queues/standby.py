@@ -248,4 +248,5 @@ def _as_map(progress: "StandbyProgress", patterns: str) -> dict[str, Any]:
         "copied_bytes": progress.copied_bytes,
         "error": progress.error,
         "queues": queues,
+        "orphans": progress.orphans,
     }

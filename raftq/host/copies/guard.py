@@ -70,7 +70,7 @@ class CopyGuard:
         self._links = links
         self._disk = environment.disk
         self._clock = environment.clock
-        self._run = run
+        self.run = run
         self._on_refused = on_refused
         self._has_queues = has_queues
         self._started_at = environment.clock.monotonic()
@@ -93,11 +93,24 @@ class CopyGuard:
         )
         seen = self._seen(member.incarnation) if member else None
         linked = self._links.link(node).run if member else 0
-        return DirectoryLineage(self._run, self._store.history, expects, seen, linked, is_probe)
+        return DirectoryLineage(self.run, self._store.history, expects, seen, linked, is_probe)
 
     def _seen(self, incarnation: int) -> DirectoryGeneration | None:
         # `former` has the cluster's ids before each recovery from quorum loss.
         return self._store.seen(incarnation, len(self._links.identity.former))
+
+    @property
+    def own_history(self) -> history.History:
+        return self._store.history
+
+    def running_generations(self) -> list[DirectoryGeneration]:
+        """The latest generations of this process and of those that are linked to it."""
+        found = [each for each in self._store.history if each.run == self.run]
+        for member in self._links.identity.members:
+            seen = self._seen(member.incarnation)
+            if seen is not None and seen.run == self._links.link(member.name).run:
+                found.append(seen)
+        return found
 
     def warnings(self) -> list[str]:
         """Return a warning for each unlinked member whose copy has tried to connect."""
@@ -141,7 +154,7 @@ class CopyGuard:
 
     def _is_linked_elsewhere(self, peer: Handshake) -> bool:
         theirs = self._about_this(peer)
-        return theirs is not None and theirs.linked not in (0, self._run)
+        return theirs is not None and theirs.linked not in (0, self.run)
 
     def _is_credible(self, peer: Handshake) -> bool:
         return peer.incarnation not in self._links.identity.removed and not self._why_copy(peer)

@@ -1,5 +1,6 @@
 """The server side of `raftq backup`. The command drives a backup, and nodes store only a lease for it.
 
 `catalog` serves the definitions of queues and users, and `cuts` a consistent state of each group's
-partitions. docs/decisions/0020-online-backup.md has the design.
+partitions. `history` reports for how long the cluster has not gone back in time.
+docs/decisions/0020-online-backup.md has the design.
 """

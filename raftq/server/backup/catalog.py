@@ -22,6 +22,7 @@ from raftq.security import scram
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 from raftq.server.access.master_keys import MasterKeys
 from raftq.server.admin.paging import SLICE_QUEUES
+from raftq.server.backup.history import HistoryReports
 from raftq.server.context import NodeContext
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
@@ -48,6 +49,7 @@ class BackupCatalog:
     def __init__(self, context: NodeContext, master_keys: MasterKeys) -> None:
         self._context = context
         self._master_keys = master_keys
+        self._history = HistoryReports(context)
         self._versions: dict[bytes, bytearray] = {}
         """By digest, what is being read in pages. A large catalog may change faster than it is read."""
 
@@ -88,7 +90,9 @@ class BackupCatalog:
     @serves(ops.BACKUP_CATALOG)
     async def _catalog(self, call: ServerCall, fields: ops.GetCatalog) -> ops.CatalogPage:
         metadata, cluster = call.metadata, self._context.host.identity.cluster
-        return await self._page(lambda: _catalog_of(metadata, cluster), fields)
+        page = await self._page(lambda: _catalog_of(metadata, cluster), fields)
+        page["history"] = self._history.report()
+        return page
 
     @serves(ops.BACKUP_USERS)
     async def _users(self, call: ServerCall, fields: ops.GetCatalog) -> ops.CatalogPage:

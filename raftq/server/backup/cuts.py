@@ -41,6 +41,8 @@ from raftq.wire import operations as ops
 _BUDGET_DIVISOR: Final = 4
 """A backup only reads, so it may use four times the rate of a replica that catches up: at least 128 MiB/s."""
 
+_LOST_RANGES_MAX: Final = 100
+
 _PASSING: Final = frozenset(
     {
         batch.PUBLISH,
@@ -235,6 +237,7 @@ class BackupCuts:
             "revisions": revisions,
             "log_time": now,
             "term": group.raft.term,
+            "run": self._context.host.guard.run,
         }
 
     @serves(ops.BACKUP_RELEASE)
@@ -285,8 +288,11 @@ class BackupCuts:
             "released": truncated_to,
             "end": end,
             "term": group.raft.term,
+            "run": self._context.host.guard.run,
             "audit_from": partition.bounds.audit_from,
         }
+        if partition.bounds.lost:
+            reply["lost"] = list(partition.bounds.lost)[-_LOST_RANGES_MAX:]
         needed = state_stream.level_for(partition)
         if levels.REMOVAL.at(needed):
             reply["level"] = needed

@@ -18,6 +18,7 @@ from raftq.queue.moving import pieces
 from raftq.queue.moving.standby import run_has_ended
 from raftq.queue.state.standby import StandbyState
 from raftq.queue.state.transit import TransitRecord
+from raftq.queue.structures.ranges import union
 from raftq.server.admin.partition_import import PartitionImport, activate_for
 from raftq.server.context import NodeContext
 from raftq.server.routing.dispatcher import serves
@@ -55,6 +56,7 @@ class StandbyPartitions:
         }
         offset = fields.get("single_at")
         if offset is not None and offset < transit.copied:
+            reply["needed_end"] = _needed_end(standby, offset + 1)
             stored = _stored_batch(call, command, Offset(offset))
             if stored is not None:
                 reply["single"] = pieces.single_checksum(stored, offset, standby.source_queue)
@@ -141,6 +143,19 @@ def _run_command(call: ServerCall, fields: ops.InMove) -> move.Move:
     if row.move or row.run > fields["move"]:  # `move` is set once it is promoted.
         raise run_has_ended(queue)
     return move.Move(move.FOLLOW, queue, partition, fields["move"], is_external=True)
+
+
+def _needed_end(standby: StandbyState, stop: int) -> int:
+    """The end of the last message below `stop` that a promotion could deliver or retain, or else 0."""
+    end = 0
+    for generation in standby.saved:
+        partition = generation.partition
+        low, high = partition.bounds.needed_from, min(stop, partition.next_offset)
+        if low < high:
+            unneeded = union((*partition.gone(low, high), *partition.bounds.lost))
+            for _, needed_stop in unneeded.missing(low, high):
+                end = max(end, needed_stop)
+    return end
 
 
 def _stored_batch(

@@ -45,7 +45,21 @@ BACKUP_LEASE = Operation(
 `cut_at` is the time of a backup that is now complete, or 0."""
 
 GetCatalog = TypedDict("GetCatalog", {"position": int, "digest": NotRequired[bytes | None]})
-CatalogPage = TypedDict("CatalogPage", {"data": bytes, "size": int, "digest": bytes, "now": int})
+
+
+class NodeHistory(TypedDict):
+    unbroken_us: int
+    recovery: int
+    runs: list[Annotated[tuple[int, int], "run, generation"]]
+    members: list[Annotated[tuple[int, int], "run, generation"]]
+
+
+class CatalogPage(TypedDict):
+    data: bytes
+    size: int
+    digest: bytes
+    now: int
+    history: NotRequired[NodeHistory]
 
 
 class CatalogQueue(TypedDict):
@@ -94,7 +108,10 @@ BACKUP_CATALOG = Operation(
     page_bytes=512 * KIB,
 )
 """A page of the queue definitions and settings, as JSON. With the first page's `digest`, later pages are of the
-same version if the node still has that. Start again if the `digest` changes."""
+same version if the node still has that. Start again if the `digest` changes.
+`history` shows that the cluster has not gone back in time. For `unbroken_us`, the node has run and `recovery`, which
+rises with every recovery or abandonment, has not changed. `runs` has the last generation of each recent process on its data
+directory, and `members` the latest one of this process and of each linked peer."""
 
 BACKUP_USERS = Operation(
     "backup_users", GetCatalog, CatalogPage, "admin", "metadata leader", linearizable=True
@@ -139,6 +156,7 @@ class CapturedPartitions(TypedDict):
     revisions: list[int]
     log_time: int
     term: int
+    run: NotRequired[int]
 
 
 BACKUP_CAPTURE = Operation(
@@ -182,6 +200,8 @@ class BackedUpBatches(TypedDict):
     released: int
     end: int
     term: int
+    run: NotRequired[int]
+    lost: NotRequired[list[Annotated[tuple[int, int], "start, stop"]]]
     audit_from: NotRequired[int]
     level: NotRequired[int]
 
@@ -197,6 +217,7 @@ BACKUP_BATCHES = Operation(
 )
 """As `export_batches`, up to the offset `stop`. With a `cut` of 0 it reads the current partition.
 Settled messages below `audit_from` are beyond their audit retention. `released` is the truncation point.
+`run` is the random id of the leader's process, because a cold restore reuses terms. `lost` has the last 100 ranges that a recovery gave up.
 `level` is the highest feature level that the caller knows. Without it, a partition that has opted in to removal or
 erasure is refused, and below level 7 so is one that has had a filter. For such partitions the reply has the `level` that its state needs."""
 

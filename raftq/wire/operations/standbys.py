@@ -168,6 +168,7 @@ class FollowedPartition(TypedDict):
     generation: int
     log_time: int
     single: NotRequired[int]
+    needed_end: NotRequired[int]
 
 
 FOLLOW_PARTITION = Operation(
@@ -180,7 +181,8 @@ FOLLOW_PARTITION = Operation(
 )
 """Begins the run `move` in one partition, and drops its states above the `committed` checkpoint. The reply has
 the highest checkpoint that the group knows to be committed. If the standby stores the offset `single_at`, then
-`single` is the checksum of that message as a one-message batch of the queue `source_queue`."""
+`single` is the checksum of that message as a one-message batch of the queue `source_queue`.
+`needed_end` follows the last message up to `single_at` that a saved state needs, and is 0 if there is none."""
 
 STANDBY_BATCHES = Operation(
     "standby_batches", ImportBatches, ImportProgress, "admin", "group leader", audit="first read"

@@ -1,0 +1,37 @@
+"""Works out since when a cluster is known not to have gone back in time. Pure.
+
+Compaction removes the batches that would show a step back, and a deleted queue leaves nothing to compare. A
+standby's mirror then relies on what the metadata leader reports with each catalog (`server/backup/history.py`).
+"""
+
+from raftq.ids import NEVER
+from raftq.wire import operations as ops
+
+
+class ClusterHistory:
+    """Joins a cluster's reports, which must be noted in the order in which it made them. Times are monotonic."""
+
+    def __init__(self) -> None:
+        self.unbroken_since: int = NEVER
+        """At its last report, the cluster still had everything that it had at any time from then on."""
+        self._last: ops.NodeHistory | None = None
+        self._last_asked_at = 0
+
+    def note(self, report: ops.NodeHistory | None, *, asked_at: int, now: int) -> None:
+        """Take the response to a request from `asked_at`. A node before release 0.9.0 reports None."""
+        if report is None:
+            self.unbroken_since = NEVER
+        else:
+            since = now - report["unbroken_us"]
+            if since <= self._last_asked_at or self._continues_last(report):
+                since = min(since, self.unbroken_since)
+            self.unbroken_since = since
+        self._last = report
+        self._last_asked_at = asked_at
+
+    def _continues_last(self, report: ops.NodeHistory) -> bool:
+        """Whether a node that has restarted still has what its data directory had at the last report."""
+        if self._last is None or self._last["recovery"] != report["recovery"]:
+            return False
+        reached = dict(report["runs"])
+        return any(reached.get(run, -1) >= number for run, number in self._last["members"])
