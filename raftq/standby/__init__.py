@@ -13,6 +13,7 @@ primary, as a backup does, and commits it on the standby as a numbered checkpoin
     moves        pauses the primary's partition moves if they spoil one cut after another
     progress     what the mirror reports
     metrics      that progress for Prometheus
+    resending    after a failover, sends the messages that the promoted queues never got
 
 The mirror stores nothing, and leaves nothing on the primary but a backup lease that expires.
 """

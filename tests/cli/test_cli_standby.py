@@ -51,7 +51,7 @@ def in_shell(block, run, directory, variables):
     with shell, ours, ours.makefile() as commands:
         for line in commands:
             words = line.removesuffix("\n").split("\t")
-            result = run(*words, *["--once"] * (words[0] == "mirror" and "--once" not in words))
+            result = run(*words, *["--once"] * ("--standby" in words and "--once" not in words))
             errors += [result.stderr] * bool(result.exit_code)
             (directory / "stdout").write_text(result.stdout)
             ours.sendall(b"%d\n" % result.exit_code)
@@ -98,9 +98,11 @@ def follow_the_runbook(run, objects, directory, **urls):
     assert [each["next_offsets"] for each in promoted] == [[1], [1], [3], [1]]
     assert take(west, "orders", 1) == [(1, b"1")]
 
-    save, follow = blocks_of("Go back")
+    resend, delete, follow = blocks_of("Go back")
     assert is_refused(follow)
-    assert [shell(save), shell(follow)] == [(0, [])] * 2
+    assert list(map(shell, [resend, resend, delete, follow])) == [(0, [])] * 4
+    saved = ["--queue", "orders", "--as", "saved-orders"]
+    succeeds(["backup", "restore", urls["BACKUP"], "--to", west, *saved])
     assert take(west, "saved-orders", 3)[-1] == (3, b"stranded")
 
     succeeds(["send", "orders", "west", "--url", west])
@@ -108,10 +110,13 @@ def follow_the_runbook(run, objects, directory, **urls):
     assert [shell(switch), shell(check)] == [(0, [])] * 2
     succeeds(["send", "failed", "late", "--url", west])
     assert shell(check) == (1, [])
+    swapped = {"EAST": west, "WEST": east, "BACKUP": urls["BACKUP"] + "-west"}
+    assert shell(resend, variables=swapped) == (0, [])
+    assert take(east, "failed", 1) == [(0, b"0")]  # That leaves the late message.
     assert is_refused(reverse.strip().splitlines()[-1])
     assert shell(reverse) == (0, [])
 
-    assert take(east, "orders", 2) == [(2, b"2"), (3, b"west")]
+    assert take(east, "orders", 3) == [(2, b"2"), (3, b"stranded"), (4, b"west")]
     for name in QUEUES:
         assert objects("queue", "describe", name, "--url", east)[0]["depth"] == (name != "orders")
     for url, state in (east, "active"), (west, "standby"):
@@ -154,6 +159,7 @@ def test_the_runbook(tmp_path, run, objects):
             report = await mirror_until_killed(urls)
             assert [each["name"] for each in report["queues"]] == list(QUEUES)
             await client.send("orders", b"stranded")
+            await client.cancel("orders", await client.send("orders", b"cancelled", delay=60))
             _, page = await west.ask("n1", "/metrics")
             assert re.search(rb'\nraftq_standby_lag_seconds\{queue="orders"\} \d', page)
             await asyncio.to_thread(follow_the_runbook, run, objects, tmp_path, **urls)
@@ -197,6 +203,8 @@ def test_promote_prints_the_others_if_a_queue_has_no_copy(run, monkeypatch):
         ("queue", "promote"),
         ("queue", "promote", "q", "--all"),
         ("mirror", "q", "--standby"),
+        ("mirror", "q", "--resend"),
+        ("mirror", "q", "--resend", "--standby", "--to", "west"),
         ("mirror", "q", "--standby", "--remove"),
     ],
 )

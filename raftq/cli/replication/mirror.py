@@ -8,6 +8,7 @@ import asyncio
 import signal
 from contextlib import nullcontext, suppress
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 import typer
@@ -16,7 +17,13 @@ from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.connect import cluster_logins
 from raftq.cli.framework.metrics_port import MetricsOption, serving_metrics
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions
-from raftq.cli.framework.output import print_json, print_note, print_result, print_text
+from raftq.cli.framework.output import (
+    print_json,
+    print_note,
+    print_result,
+    print_text,
+    print_warning,
+)
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.standby import follow
@@ -53,6 +60,10 @@ _Hold = Annotated[
 _Standby = Annotated[
     bool, typer.Option("--standby", help="Follow acks too, and deliver nothing until promoted.")
 ]
+_Resend = Annotated[
+    bool,
+    typer.Option("--resend", help="After a failover, send what the promoted queues never got."),
+]
 
 
 class _MirrorSide(NamedTuple):
@@ -85,6 +96,13 @@ async def _resolve(cluster: str | None, servers: ServerOptions) -> _MirrorSide:
     )
 
 
+async def _resolve_if_known(cluster: str | None, servers: ServerOptions) -> _MirrorSide | None:
+    """Resolve the value of --to, if there is one. A lost cluster may have left the federation."""
+    with suppress(InvalidArgument):
+        return await _resolve(cluster, servers) if cluster else None
+    return None
+
+
 def mirror(
     queue: QueueArgument,
     to: _Target = None,
@@ -101,6 +119,7 @@ def mirror(
     show: Annotated[bool, typer.Option("--list", help="List the source's holds.")] = False,
     hold: _Hold = None,
     standby: _Standby = False,
+    resend: _Resend = False,
 ) -> None:
     """Copy a queue to another cluster continuously, exactly once and in order.
 
@@ -111,6 +130,9 @@ def mirror(
     With --standby, QUEUE can be several names or patterns, separated by commas. The copies get the
     queues' whole state, and serve no client until `raftq queue promote`. The source needs no hold.
 
+    With --resend, the source is the old primary of such promoted queues. They get the messages that
+    they lack and that are still to be delivered, each at its time. It ends then, and is safe to repeat.
+
     ```
     raftq mirror orders --from raftq://east:7400 --to raftq://west:7400
     raftq mirror orders --from east --to west --metrics 127.0.0.1:9400
@@ -118,10 +140,13 @@ def mirror(
     raftq mirror orders --from east --list
     raftq mirror orders --from east --to west --remove
     raftq mirror 'orders*,mails' --from east --to west --standby
+    raftq mirror 'orders*,mails' --from east --to west --resend
     ```
     """
     if once + audit + remove + show > 1:
         raise typer.BadParameter("give at most one of --once, --audit, --remove and --list")
+    if resend and (standby or once or audit or remove or show or allow_gaps or metrics):
+        raise typer.BadParameter("--resend takes only --from, --to and --target-queue")
     if standby and (audit or remove or show or allow_gaps):
         raise typer.BadParameter(
             "--standby takes no --audit, --remove, --list or --allow-gaps; to end it, stop it and "
@@ -134,7 +159,7 @@ def mirror(
             raise typer.BadParameter("--list and --hold take no --to or --target-queue")
     elif to is None and not remove:
         raise typer.BadParameter("give --to, the cluster to copy to")
-    is_service = not (once or audit or remove or show)
+    is_service = not (once or audit or remove or show or resend)
     if is_service:
         survive_hangup()
     buffer_output(stdout=is_service)
@@ -144,9 +169,7 @@ def mirror(
         _list(origin, queue, as_json=as_json)
         return
     if remove:
-        target = None
-        with suppress(InvalidArgument):  # A lost cluster may have left the federation.
-            target = loop.run(_resolve(to, servers)) if to else None
+        target = loop.run(_resolve_if_known(to, servers))
         loop.run(_remove(origin, target, queue, target_queue, hold))
         text = f"the source no longer keeps messages of {queue} for this mirror"
         print_result(as_json, text, queue=queue, removed=True)
@@ -154,15 +177,13 @@ def mirror(
     sides = [origin, loop.run(_resolve(to, servers))]
     if audit:
         _audit(sides, queue, target_queue, master, as_json=as_json)
-        return
-    if standby:
+    elif resend:
+        loop.run(_resend(sides, queue, target_queue, as_json=as_json))
+    elif standby:
         loop.run(_follow(sides, queue, target_queue, metrics, once=once, as_json=as_json))
-        return
-    loop.run(
-        _copy(
-            sides, queue, target_queue, metrics, allow_gaps=allow_gaps, once=once, as_json=as_json
-        )
-    )
+    else:
+        copy = partial(_copy, allow_gaps=allow_gaps, once=once, as_json=as_json)
+        loop.run(copy(sides, queue, target_queue, metrics))
 
 
 async def _copy(
@@ -202,6 +223,32 @@ async def _follow(
             serving_metrics(metrics, StandbyCollector(job.progress)) if metrics else nullcontext()
         ):
             await follow(job, patterns, once=once, as_json=as_json)
+
+
+async def _resend(
+    sides: list[_MirrorSide], patterns: str, target_queue: str | None, *, as_json: bool
+) -> None:
+    from raftq.standby.resending import resend  # noqa: PLC0415
+
+    async with sides[0].client() as reader, sides[1].client() as writer:
+        results = await resend(reader, writer, patterns, target_queue)
+    if as_json:
+        for each in results:
+            print_json(asdict(each))
+    else:
+        rows = [(each.name, each.resent, each.dead, each.left_out) for each in results]
+        print_table(("queue", "resent", "dead", "left out"), rows)
+    for each in results:
+        if each.problem:
+            print_warning(f"nothing was resent to {each.name}: {each.problem}", as_json=as_json)
+        elif each.left_out:
+            print_warning(
+                f"{each.name} is a log with indexed keys, and lacks "
+                f"{counted(each.left_out, 'message')}; its writers must decide what to write again",
+                as_json=as_json,
+            )
+    if any(each.problem for each in results):
+        raise typer.Exit(1)
 
 
 def _list(source: _MirrorSide, queue: str, *, as_json: bool) -> None:

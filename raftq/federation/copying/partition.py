@@ -47,7 +47,7 @@ from raftq.wire import operations as ops
 
 Side = tuple[ClusterClient, QueueInfo]
 
-_LONG_AGO: Final = DELAY_MICROS_MAX + 1
+LONG_AGO: Final = DELAY_MICROS_MAX + 1
 """The earliest value of a due column that is a time and not a delay."""
 
 
@@ -313,7 +313,7 @@ class RepublishingCopy:
     def _schedule(self, columns: Columns) -> Columns:
         """Keep the target's delay off the copies, and make those wait that are to be cancelled."""
         cancelled = self._cancellations.pending
-        usual = _LONG_AGO if self.target_queue.config.get("delay_us") else 0
+        usual = LONG_AGO if self.target_queue.config.get("delay_us") else 0
         if not (cancelled or usual):
             return columns
         dues = enumerate(columns.due or [0] * len(columns.bodies), self.position)
@@ -356,7 +356,7 @@ def copied_columns(batch: Batch, appended: int, options: PublishOptions, part: s
 
 def _with_age(columns: Columns, batch: Batch, appended: int, part: slice) -> Columns:
     """Store each message's age instead of its expiry, so that an SQS queue's new retention period applies."""
-    earliest = _LONG_AGO if batch.header.ttl == KEEPS_AGE else appended
+    earliest = LONG_AGO if batch.header.ttl == KEEPS_AGE else appended
     dues = columns.due or [0] * len(columns.bodies)
     return columns._replace(
         ttl_us=KEEPS_AGE,
