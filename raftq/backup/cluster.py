@@ -112,7 +112,7 @@ class ClusterRequests:
         return found is None or found["id"] != queue["id"] or found["state"] == "deleting"
 
     async def catalog(self) -> tuple[ops.Catalog, int]:
-        """Return the cluster's catalog (its queues and settings), and its time."""
+        """Return the cluster's catalog (its queues and settings), and the time when it was read."""
         now = self.outside.clock.monotonic
         asked_at = now()
         try:
@@ -126,17 +126,20 @@ class ClusterRequests:
         return (await self._pages(ops.BACKUP_USERS(position=0)))[0]
 
     async def _pages(self, first: ops.Call[ops.CatalogPage]) -> tuple[bytes, ops.CatalogPage]:
-        """Return a whole document, and its last page."""
-        data, digest = b"", b""
+        """Return a whole document, and its last page with the time of its first."""
+        data, digest, read_at = b"", b"", 0
         while True:
             request: ops.Call[ops.CatalogPage] = ops.Call(first, position=len(data))
             try:
                 page = await self.call(ops.Call(request, digest=digest) if data else request)
             except InvalidArgument:  # An older node serves only its current version.
                 page = await self.call(request)
+            if not data:  # Later pages are of the first one's version, and so of its time.
+                read_at = page["now"]
             data = data + page["data"] if not data or page["digest"] == digest else b""
             digest = page["digest"]
             if len(data) == page["size"]:
+                page["now"] = read_at
                 return data, page
 
 

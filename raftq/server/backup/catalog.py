@@ -67,6 +67,8 @@ class BackupCatalog:
 
         Other work runs between the chunks.
         """
+        # The document must have all changes before this time, so it is read before other work can run.
+        now = self._context.environment.clock.wall()
         digest, stop = fields.get("digest") or b"", fields["position"] + _PAGE_BYTES
         if (data := self._versions.pop(digest, None)) is None:
             data, hasher = bytearray(), sha256()
@@ -84,7 +86,7 @@ class BackupCatalog:
             "data": bytes(data[fields["position"] : stop]),
             "size": len(data),
             "digest": digest,
-            "now": self._context.environment.clock.wall(),
+            "now": now,
         }
 
     @serves(ops.BACKUP_CATALOG)
