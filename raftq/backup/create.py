@@ -2,7 +2,7 @@
 
 It first copies the messages while the cluster runs on, reusing the *pieces* (objects with a range of one
 partition's batches) of the previous backup. Then it takes a consistent cut, which captures the state of all
-partitions at one point (`cut.py`), and stores that with the remaining messages. Writing the manifest commits
+partitions (`cut.py`), and stores that with the remaining messages. Writing the manifest commits
 the backup. Meanwhile a lease in the cluster blocks new backups, and moves of partitions between groups.
 """
 

@@ -1,12 +1,12 @@
-"""Takes a consistent cut of a running cluster: the state of all its partitions at one point. Backups and standby
-mirrors use it.
+"""Takes a consistent cut of a running cluster: a state of each of its partitions. Backups and standby mirrors
+use it.
 
 1. All Raft groups freeze (`backup_hold`): for a limited time, they defer acks and most other commands.
 2. Each captures the state of its partitions.
 3. All resume, but keep the captured states and their messages for the caller to read.
 
 No group resumes before all have captured, so the cut never has an ack without what it depends on in another
-group.
+group. Sends do not wait, so it may have one without an earlier one to another partition.
 """
 
 import asyncio

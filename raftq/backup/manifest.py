@@ -86,7 +86,7 @@ class _Versioned(Struct, kw_only=True):
 
 
 class Manifest(_Versioned):
-    """The contents of one backup. `cut_at` is the time at which the cluster's state was captured.
+    """The contents of one backup. It has all that was confirmed before the time `cut_at`.
 
     `users` names the object with the users, their credentials and master keys, and the quotas.
     """

@@ -235,7 +235,7 @@ class NodeCollector(Collector):
 
     def _backup_age(self) -> Metric:
         metadata, now = self._node.metadata.machine, self._node.environment.clock.wall()
-        # The cut is the point in time whose state a backup has.
+        # A backup has all that was confirmed before the time of its cut.
         cut_at = 0 if metadata is None else metadata.backup.cut_at
         return GaugeMetricFamily(
             "raftq_backup_age_seconds",

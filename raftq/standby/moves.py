@@ -1,6 +1,6 @@
 """Briefly keeps a standby's primary cluster from starting to move partitions between groups.
 
-The mirror needs a consistent cut (the state of all partitions at one point), and a move that runs meanwhile
+The mirror needs a consistent cut (a state of each partition, taken together), and a move that runs meanwhile
 spoils it. Without this pause, a series of moves could keep the standby from advancing.
 """
 

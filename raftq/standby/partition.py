@@ -1,7 +1,7 @@
 """Copies one partition from the primary cluster to its standby queue, for `run.py`.
 
 Batches are copied as they appear. The partition's state is copied at each consistent cut (a snapshot of all
-partitions at one point), as a delta from the last one, and saved as a numbered checkpoint (a `generation`).
+partitions), as a delta from the last one, and saved as a numbered checkpoint (a `generation`).
 After a change of the primary's leader, the copier first checks that the primary's log continues the standby's.
 """
 

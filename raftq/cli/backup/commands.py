@@ -111,7 +111,7 @@ def _facts(manifest: Manifest) -> dict[str, Any]:
     """Return the fields that describe a backup in JSON output."""
     return {
         "backup": manifest.name,
-        "time": iso(manifest.cut_at / SECOND),  # The moment that the backup shows.
+        "time": iso(manifest.cut_at / SECOND),  # It has all that was confirmed before.
         "cluster": manifest.cluster,
         "queues": [each.name for each in manifest.queues],
         "incomplete": manifest.incomplete,
@@ -141,7 +141,7 @@ def create(
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """Back up all queues at one consistent cut, with the users and settings, while clients keep running.
+    """Back up all queues at one cut, with the users and settings, while clients keep running.
 
     Later runs copy only new messages. It needs the admin permission. A passphrase encrypts the users'
     credentials. S3 needs one, or --no-users, if the cluster has users.

@@ -58,7 +58,7 @@ def promote(
     """Put standby queues and their dead-letter queues into service. It is safe to repeat.
 
     It needs neither the primary nor the mirror, and no mirror can change the queues afterwards.
-    Promote queues that belong together in one command: they are then copies of one point in time.
+    Promote queues that belong together in one command: they are then copies of one cut.
     Versions and offsets that came from the primary are invalid, because later offsets are used again.
     Scheduled messages keep their times. It ends with the next steps, such as the next backup.
 
@@ -104,7 +104,7 @@ def _warn_of_missing_creators(rows: "list[StandbyStatus]", *, as_json: bool) -> 
 def _print_promoted(
     rows: "list[StandbyStatus]", steps: list[NextStep], url: str, *, as_json: bool
 ) -> None:
-    # A copy shows the primary as of `cut_at`. `generation` numbers its complete updates.
+    # A copy has all that was confirmed before `cut_at`. `generation` numbers its complete updates.
     times = [iso(row["cut_at"] / SECOND) if row["generation"] else None for row in rows]
     if note := _older_copies_note(rows):
         print_note(note)

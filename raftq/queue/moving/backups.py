@@ -1,7 +1,7 @@
 """Captures partitions' states for a backup or a standby's checkpoint, and prepares such a state for import.
 
-Unlike in a move between groups, the partition stays in service, and its state is taken without sessions. All
-partitions are captured at one point in the log, which is called the cut.
+Unlike in a move between groups, the partition stays in service, and its state is taken without sessions. The
+states that are captured together are called a cut.
 """
 
 from collections.abc import Collection, Iterator

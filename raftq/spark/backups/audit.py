@@ -1,6 +1,6 @@
 """Runs `raftq audit` on one backup: plans the scans of its files, runs them as tasks, and makes the report.
 
-A backup has a saved state and pieces (files of batches) for each partition, as of one point in time, its cut.
+A backup has a saved state and pieces (files of batches) for each partition, as its cut has captured them.
 Ledgers, the producers' own records of their acknowledged sends, can be compared with it.
 """
 

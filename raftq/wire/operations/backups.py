@@ -1,6 +1,6 @@
 """Declares the RPCs that back up a running cluster and restore its users. They need feature level 3.
 
-A backup copies a *cut*, a consistent state of all partitions at one point. To get it, `backup_hold` briefly
+A backup copies a *cut*, which has no ack without the sends before it. To get it, `backup_hold` briefly
 freezes each group, `backup_capture` records its partitions, and `backup_release` unfreezes it. The state and
 the batches are then read in pages. A cut exists only in the memory of a group's leader. Once it is lost,
 requests that name it fail with SessionExpired.
@@ -137,7 +137,7 @@ HeldGroup = TypedDict("HeldGroup", {"cut": int, "shipments": list[ShipmentRow]})
 BACKUP_HOLD = Operation(
     "backup_hold", HoldGroup, HeldGroup, "admin", "group leader", audit="first read"
 )
-"""Freezes the group for a cut, which is a consistent state of all partitions: pauses retention, and defers acks
+"""Freezes the group for a cut, which has no ack without the sends before it: pauses retention, and defers acks
 and most other commands for at most `hold_us`. `shipments` are the batches of dead letters in flight."""
 
 InCut = TypedDict("InCut", {"group": GroupNumber, "cut": int})

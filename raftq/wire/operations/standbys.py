@@ -42,8 +42,8 @@ class StandbyStatus(TypedDict):
 
     `state` is "copying" until the first copy is complete, then "standby", "promoting" and "promoted".
 
-    The copy is the queue `source_queue` of the cluster `source` as it was at `cut_at`, `lag_us` ago. Its
-    partitions then had the next offsets `ends`. A promoted queue has no `lag_us`.
+    The copy is the queue `source_queue` of the cluster `source` with all that was confirmed before
+    `cut_at`, `lag_us` ago. Its partitions have the next offsets `ends`. A promoted queue has no `lag_us`.
     """
 
     name: str
