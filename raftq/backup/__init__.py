@@ -13,6 +13,9 @@ talks to the cluster as a client; see docs/decisions/0020-online-backup.md.
     comparison   finds how far a backup or standby equals its source
     history      since when a cluster has not gone back in time
     saving       stores one partition's batches and state
+    survey       reads what a restore needs, and works out what damage costs
+    salvage      finds the intact batches in a damaged piece
+    damage       lists a restore's loss, and the remedies
     source       reads a saved partition back, for a restore
     placement    restores queues that share transactions into the same groups
     unfinished   finds the restores that have not finished

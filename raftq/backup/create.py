@@ -45,6 +45,7 @@ from raftq.errors import (
 from raftq.ids import GroupId
 from raftq.limits import SECOND
 from raftq.task_groups import at_most
+from raftq.text.plurals import abridged, counted
 from raftq.wire import operations as ops
 
 _ATTEMPTS: Final = 10
@@ -52,6 +53,7 @@ _MISSES_MAX: Final = 3
 """A queue that this many cuts have missed is left out, so that the others are saved."""
 _PAUSE_SECONDS: Final = 0.25
 _PARTITIONS_AT_ONCE: Final = 4
+_FILES_SHOWN: Final = 3
 
 
 async def create(
@@ -67,7 +69,7 @@ async def create(
     """Back up the client's cluster. With `is_full`, nothing of an earlier backup is reused.
 
     A `passphrase` encrypts the users. `needs` says how many queues must be complete; with fewer, no
-    backup is made.
+    backup is made. Afterwards, `repository.marked` has the files that `verify` had found damaged.
 
     Raises: RaftqError, OSError.
     """
@@ -80,6 +82,7 @@ async def create(
     lock = repository.lock("create", cluster.outside.clock.wall, cluster.outside.entropy.bits(64))
     # Read before locking: on a store that is down, the attempt to release the lock would double the wait.
     damaged = await offload(repository.damaged)
+    _report_marks(repository, damaged)
     uploads = Uploads(repository, damaged)
     try:
         await offload(lock.renew)
@@ -89,6 +92,17 @@ async def create(
     finally:
         uploads.cancel()
         await offload(lock.release)
+
+
+def _report_marks(repository: BackupRepository, damaged: set[str]) -> None:
+    """Report what `verify` has found. A backup that only repaired it would hide a failing store."""
+    repository.marked = [f"objects/{digest}" for digest in sorted(damaged)]
+    if damaged:
+        repository.warnings.append(
+            f"`raftq backup verify` has found {counted(len(damaged), 'damaged file')} in "
+            f"{repository.store}: {abridged(repository.marked, _FILES_SHOWN)}. A new backup copies "
+            "again what it needs, but older ones may stay damaged; check the storage"
+        )
 
 
 def _earlier_pieces(

@@ -82,13 +82,20 @@ class CredentialProtector:
 
 
 def read_users(
-    repository: BackupRepository, manifest: Manifest, passphrase: Passphrases, *, needs_users: bool
+    repository: BackupRepository,
+    manifest: Manifest,
+    passphrase: Passphrases,
+    *,
+    needs_users: bool,
+    corrects: bool = False,
 ) -> SavedUsers:
     """Read a backup's users, and decrypt them. A passphrase is checked even if the users are not needed.
 
+    `corrects` is as for `BackupRepository.get`.
+
     Raises: AuthenticationFailed, Corrupted, NotInstalled, and what the store raises.
     """
-    saved = msgspec.json.decode(repository.get(manifest.users), type=SavedUsers)
+    saved = msgspec.json.decode(repository.get(manifest.users, corrects=corrects), type=SavedUsers)
     if saved.encrypted and passphrase:
         users = _decrypt(saved.encrypted, manifest, passphrase)
         saved.users = msgspec.json.decode(users, type=dict[str, Raw])

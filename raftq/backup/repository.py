@@ -9,9 +9,10 @@ locks/KIND-N     the time at which a `create` or a `prune` was last known to run
 Files with other names are not raftq's, and are left alone.
 """
 
+import errno
 import re
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import sha256
 from typing import Final, Literal
@@ -19,12 +20,16 @@ from typing import Final, Literal
 from raftq.backup import manifest as manifests
 from raftq.backup.locks import StoreLock
 from raftq.backup.manifest import Manifest
-from raftq.backup.store import Store, delete_or_replace, read_checked
+from raftq.backup.store import Decoded, Store, delete_or_replace, read_checked
 from raftq.errors import Corrupted, InvalidArgument
+from raftq.limits import KIB
 
 _ID: Final = re.compile(r"\d{8}T\d{6}\.\d{6}Z")
 _OBJECT: Final = re.compile(r"[0-9a-f]{64}|\.\w{8}")
 """The latter is what an interrupted write leaves in a directory."""
+_DIGEST_CHARACTERS: Final = 64
+_CORRECTED_BYTES_MAX: Final = 32 * KIB
+"""The search for a flipped bit is quadratic, and hashes 4 GiB for a file of this size."""
 
 LockKind = Literal["create", "prune"]
 
@@ -40,14 +45,42 @@ class BackupRepository:
         self.written_bytes = 0
         """Counted by `Uploads`."""
         self.warnings: list[str] = []
-        """Warnings about lock files that could not be removed."""
+        """Warnings about lock files that could not be removed, and about the marks that `create` found."""
+        self.marked: list[str] = []
+        """The files that `verify` had marked as damaged when the last `create` began."""
+        self._uncorrectable: set[str] = set()
+        self.corrected: dict[str, bytes] = {}
+        """The right bytes of the files in which a read has corrected a bit, by their names."""
 
-    def get(self, digest: str) -> bytes:
-        """Read an object and verify its checksum. Raises: Corrupted."""
+    def get(self, digest: str, *, corrects: bool = False) -> bytes:
+        """Read an object and verify its checksum. With `corrects`, one flipped bit in a small one does no harm.
+
+        Raises: Corrupted.
+        """
+        name = f"objects/{digest}"
+        with _as_damage(name):
+            return self._read(name, partial(_matching, digest), corrects=corrects)
+
+    def get_unverified(self, digest: str) -> bytes:
+        """Read a damaged object. Raises: Corrupted if nothing of it can be read."""
+        name = f"objects/{digest}"
+        with _as_damage(name):
+            return self.store.read(name)
+
+    def _read(self, name: str, decode: Callable[[bytes], Decoded], *, corrects: bool) -> Decoded:
+        if corrects and name in self.corrected:
+            return decode(self.corrected[name])
         try:
-            return read_checked(self.store, f"objects/{digest}", partial(_matching, digest))
-        except FileNotFoundError:
-            raise Corrupted(f"objects/{digest} is missing") from None
+            return read_checked(self.store, name, decode)
+        except Corrupted:
+            if not corrects or name in self._uncorrectable:
+                raise
+            data = _with_bit_corrected(name, self.store.read(name))
+            if data is None:
+                self._uncorrectable.add(name)
+                raise
+        self.corrected[name] = data
+        return decode(data)
 
     def sizes(self) -> dict[str, int]:
         """Return the size of every object, by its name."""
@@ -70,21 +103,20 @@ class BackupRepository:
         """The ids of the complete backups, oldest first."""
         return list(filter(_ID.fullmatch, self.store.names("backups")))
 
-    def manifest(self, name: str | None = None) -> Manifest:
-        """Read a backup's manifest, by default the newest.
+    def manifest(self, name: str | None = None, *, corrects: bool = False) -> Manifest:
+        """Read a backup's manifest, by default the newest. `corrects` is as for `get`.
 
         Raises: InvalidArgument, Corrupted, UnsupportedVersion.
         """
         if name and _ID.fullmatch(name):
-            try:
-                return read_checked(self.store, f"backups/{name}", partial(manifests.decode, name))
-            except FileNotFoundError:
-                pass
+            path = f"backups/{name}"
+            with _as_damage(path), suppress(FileNotFoundError):
+                return self._read(path, partial(manifests.decode, name), corrects=corrects)
         if not (names := self.backups()):
             raise InvalidArgument(f"{self.store} has no complete backup")
         if name:
             raise InvalidArgument(f"{self.store} has no backup {name!r}; see `raftq backup list`")
-        return self.manifest(names[-1])
+        return self.manifest(names[-1], corrects=corrects)
 
     def commit(self, manifest: Manifest) -> None:
         """Write the manifest, which makes the backup exist.
@@ -111,6 +143,50 @@ class BackupRepository:
             yield lock
         finally:
             lock.release()
+
+
+@contextmanager
+def _as_damage(name: str) -> Iterator[None]:
+    """Raise Corrupted if the block finds the file missing, or on a bad sector."""
+    try:
+        yield
+    except FileNotFoundError:
+        raise Corrupted(f"{name} is missing") from None
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        raise Corrupted(f"{name} cannot be read: {error.strerror}") from None
+
+
+def _with_bit_corrected(name: str, damaged: bytes) -> bytes | None:
+    """The object or manifest with the one bit flipped that makes its SHA-256 match; None if none is found."""
+    if len(damaged) > _CORRECTED_BYTES_MAX:
+        return None
+    folder, _, digest = name.partition("/")
+    if folder == "objects":
+        return _matching_neighbour(damaged, digest.encode())
+    body = damaged[_DIGEST_CHARACTERS + 1 :]
+    line = sha256(body).hexdigest().encode() + b"\n"
+    if (int.from_bytes(line) ^ int.from_bytes(damaged[: len(line)])).bit_count() == 1:
+        return line + body
+    found = _matching_neighbour(body, damaged[:_DIGEST_CHARACTERS])
+    return found and damaged[: len(line)] + found
+
+
+def _matching_neighbour(damaged: bytes, digest: bytes) -> bytes | None:
+    """Try each bit of the data against a SHA-256 in hexadecimal."""
+    before = sha256()
+    for position, byte in enumerate(damaged):
+        after = memoryview(damaged)[position + 1 :]
+        for bit in range(8):
+            flipped = bytes([byte ^ (1 << bit)])
+            attempt = before.copy()
+            attempt.update(flipped)
+            attempt.update(after)
+            if attempt.hexdigest().encode() == digest:
+                return damaged[:position] + flipped + after
+        before.update(bytes([byte]))
+    return None
 
 
 def _matching(digest: str, data: bytes) -> bytes:

@@ -17,18 +17,20 @@ from typing import Any, Final, cast
 from raftq import levels
 from raftq.backup import users
 from raftq.backup.cluster import ClusterRequests, Progress, no_progress
-from raftq.backup.credentials import Passphrases, read_users
+from raftq.backup.credentials import Passphrases, SavedUsers
+from raftq.backup.damage import DamageReport, RestoreLosses
 from raftq.backup.manifest import Manifest, SavedQueue
 from raftq.backup.next_steps import Credential, NextStep, after_restore
 from raftq.backup.placement import RestorePlacement
 from raftq.backup.repository import BackupRepository
-from raftq.backup.source import STREAM_BITS, SavedSource, keeps_due_times
+from raftq.backup.source import STREAM_BITS, SavedSource, has_other_loss, keeps_due_times
+from raftq.backup.survey import SurveyedQueues, survey_queues
 from raftq.backup.unfinished import restore_notes
-from raftq.backup.verify import VerifiedStates, verify_queues
 from raftq.client.client import AsyncClient
 from raftq.client.options import read_queue_options
 from raftq.env.offload import offload
 from raftq.errors import (
+    Corrupted,
     InvalidArgument,
     MoveFailed,
     QueueExists,
@@ -38,7 +40,7 @@ from raftq.errors import (
     Timeout,
     UnsupportedVersion,
 )
-from raftq.limits import SECOND
+from raftq.limits import FEATURE_LEVEL, SECOND
 from raftq.partition_copy import PartitionCopy, copy_partitions
 from raftq.queue_options import LINK_OPTIONS, exported_options
 from raftq.reserved_names import RESTORE_LABEL
@@ -58,10 +60,14 @@ _SHARED: Final = (
     "queue {!r} exists, and a copy would put its messages into the live {!r} when they expire or the "
     "copy is deleted; --keep-dead-letter-queue keeps the link, and `raftq queue update` adds it"
 )
+_START_AGAIN: Final = (
+    "the backup's files have changed since the restore began. Repeat it; if this error stays, first "
+    "delete the queues that `raftq queue list` shows as restoring, with --force"
+)
 
 
 @dataclass
-class RestoreResult:
+class RestoreResult(RestoreLosses):
     """What a restore did. `queues` maps the names in the backup to the new ones."""
 
     backup: str
@@ -117,6 +123,7 @@ async def restore(
     skip_existing: bool = False,
     keeps_dead_letter_queue: bool = False,
     keep_due_times: bool = False,
+    accept_loss: bool = False,
     progress: Progress = no_progress,
 ) -> RestoreResult:
     """Restore the queues in `names` under their new names; by default all, with users and settings.
@@ -124,6 +131,9 @@ async def restore(
     A copy beside its original does not forward to that one's dead-letter queue, unless
     `keeps_dead_letter_queue`. Scheduled messages and retries are postponed by the backup's age, unless
     `keep_due_times`. Either way, times to live and retention resume from the time of the backup.
+
+    Damage that costs needed messages or the users raises Corrupted. With `accept_loss`, everything else is
+    restored, and the result lists the loss.
 
     Raises: RaftqError, OSError. Nothing has changed after Corrupted, QueueExists or a wrong passphrase.
     """
@@ -147,9 +157,9 @@ async def restore(
     is_secured = catalog["is_secured"]
     restores_users = is_whole and with_users
     targets = await run.plan(skip_existing=skip_existing)
-    read = partial(read_users, needs_users=restores_users)
-    saved_users = await offload(read, repository, manifest, passphrase)
-    await run.verify(targets)
+    saved_users = await run.verify(
+        targets, passphrase, needs_users=restores_users, accept_loss=accept_loss
+    )
     if restores_users:
         await users.check_grants(cluster, saved_users)
     present = {each.name or "" for each in await client.list_users()} if is_secured else set()
@@ -179,15 +189,12 @@ async def restore(
     return result
 
 
-async def _check_filters(client: AsyncClient, filtered: dict[str, levels.Rule]) -> None:
-    """Refuse filtered queues if the cluster's feature level is too low.
+def _check_features(features: dict[str, levels.Rule], level: int) -> None:
+    """Refuse the queues for which the cluster's feature level is too low.
 
     Their import would too, but only after all queues exist.
     """
-    if not filtered:
-        return
-    level = (await client.status())["feature_level"] or 0
-    for name, rule in sorted(filtered.items()):
+    for name, rule in sorted(features.items()):
         if not rule.at(level):
             raise UnsupportedVersion(
                 f"queue {name!r} cannot be restored here, because {rule.requirement}; "
@@ -234,7 +241,10 @@ class _RestoreRun:
         keep_due_times: bool,
     ) -> None:
         self._keep_due_times = keep_due_times
-        self._verified = VerifiedStates()
+        self._verified = SurveyedQueues()
+        self._level = FEATURE_LEVEL
+        self._finished: list[SavedQueue] = []
+        """The skipped queues that an earlier run has restored from this backup."""
         self._cluster = cluster
         self._repository = repository
         self._manifest = manifest
@@ -250,11 +260,9 @@ class _RestoreRun:
 
     async def plan(self, *, skip_existing: bool) -> list[_RestoredQueue]:
         """List the queues to restore, by id, so that a queue follows the one it is colocated with."""
-        running = {
-            (move["parts"][0]["queue"], move["note"]): move
-            for move in await self._moves()
-            if move["phase"] == "copying"
-        }
+        moves = await self._moves()
+        running = {_import_key(move): move for move in moves if move["phase"] == "copying"}
+        switched = {_import_key(move) for move in moves if move["phase"] == "switched"}
         targets = []
         for saved in sorted(self._manifest.queues, key=lambda each: each.id):
             if (name := self._names.get(saved.name)) is None:
@@ -268,6 +276,8 @@ class _RestoreRun:
                 raise await self._unfinished(queue)
             elif skip_existing:
                 self.result.skipped.append(name)
+                if (queue["id"], note) in switched:
+                    self._finished.append(saved)
             else:
                 raise QueueExists(
                     f"queue {name!r} exists, and a restore overwrites nothing; delete it, give "
@@ -284,16 +294,32 @@ class _RestoreRun:
             f"it with --backup {backup or 'ID'}, or run `raftq queue delete {name} --force`"
         )
 
-    async def verify(self, targets: list[_RestoredQueue]) -> None:
-        """Read all objects that the queues need.
+    async def verify(
+        self,
+        targets: list[_RestoredQueue],
+        passphrase: Passphrases,
+        *,
+        needs_users: bool,
+        accept_loss: bool,
+    ) -> SavedUsers:
+        """Read the users and all objects of the queues, and put what their damage costs into the result.
 
-        Raises: Corrupted, UnsupportedVersion, and what the store raises.
+        Raises: Corrupted, UnsupportedVersion, AuthenticationFailed, and what the store raises.
         """
+        report = DamageReport(self._repository, self._manifest, self.result, self.result.warnings)
+        saved_users = await offload(partial(report.read_users, passphrase, needs_users=needs_users))
         queues = [each.saved for each in targets]
-        self._verified = await verify_queues(
-            self._repository, self._manifest, queues, self._progress
-        )
-        await _check_filters(self._cluster.client, self._verified.filtered)
+        if accept_loss:
+            # An interrupted run has not listed the loss of the queues that it finished.
+            queues += self._finished
+        self._verified = await survey_queues(self._repository, queues, self._progress)
+        report.add(list(self._verified.damage.values()))
+        if not accept_loss:
+            await offload(report.require_no_loss)
+        if self._verified.features or self._verified.damage:
+            self._level = (await self._cluster.client.status())["feature_level"] or 0
+            _check_features(self._verified.features, self._level)
+        return saved_users
 
     async def create(
         self, targets: list[_RestoredQueue], accounts: users.UserRestore | None
@@ -404,6 +430,18 @@ class _RestoreRun:
                 "with `raftq queue delete NAME --force`, and repeat"
             )
 
+    def _check_losses(self, targets: list[_RestoredQueue]) -> None:
+        """Refuse to open a queue with a loss that an interrupted restore has accepted, and this one would not list."""
+        for target in targets:
+            for number, copy in target.copies.items():
+                if has_other_loss(
+                    copy.stream, self._verified.damage.get((target.saved.id, number))
+                ):
+                    raise MoveFailed(
+                        f"the restore of {target.name!r} began with other damage in the backup; "
+                        f"delete it with `raftq queue delete {target.name} --force`, and repeat"
+                    )
+
     async def _fill_unless_switched(
         self, targets: list[_RestoredQueue], *, keeps_dead_letter_queue: bool
     ) -> None:
@@ -426,7 +464,11 @@ class _RestoreRun:
 
     async def _fill(self, targets: list[_RestoredQueue], *, keeps_dead_letter_queue: bool) -> None:
         copies = [copy for each in targets for copy in await self._copies(each)]
-        await copy_partitions(copies)
+        try:
+            await copy_partitions(copies)
+        except Corrupted as error:
+            raise MoveFailed(f"{error}; {_START_AGAIN}") from error
+        self._check_losses(targets)
         if self._keep_due_times:
             self._check_due_times(targets)
         for target in targets:
@@ -539,6 +581,8 @@ class _RestoreRun:
                 self._cluster.outside.entropy.bits(STREAM_BITS),
                 state=self._verified.states.pop((target.saved.id, number), None),
                 target_time=partial(self._log_time, side) if self._keep_due_times else None,
+                damage=self._verified.damage.get((target.saved.id, number)),
+                level=self._level,
             )
             target.copies[number] = PartitionCopy(
                 (source, side), (self._cluster.call, side), self._copied, source.choose_shift
@@ -586,6 +630,11 @@ class _RestoreRun:
                 raise Timeout("the queues are restored, but a group has yet to open them")
             await asyncio.sleep(_POLL_SECONDS)
             waited += _POLL_SECONDS
+
+
+def _import_key(move: ops.MoveStatus) -> tuple[int, str]:
+    """The id of the queue that a move imports, and its note."""
+    return move["parts"][0]["queue"], move["note"]
 
 
 def _side(move: ops.MoveStatus, part: ops.MovedPartition) -> ops.InMove:

@@ -9,14 +9,19 @@ from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final
 
-from raftq.backup.manifest import SavedQueue
+from xxhash import xxh3_64_intdigest
+
+from raftq import levels
+from raftq.backup.damage import PartitionDamage
+from raftq.backup.manifest import SavedPiece, SavedQueue
 from raftq.backup.repository import BackupRepository
+from raftq.backup.salvage import salvage
+from raftq.backup.survey import restorable_state
 from raftq.backup.transfers import ReadAhead
-from raftq.backup.verify import importable
 from raftq.env.offload import offload
-from raftq.ids import Partition
-from raftq.limits import KIB
-from raftq.queue.moving import pieces, state_stream
+from raftq.errors import Corrupted
+from raftq.limits import FEATURE_LEVEL, KIB
+from raftq.queue.moving import compat, pieces, state_stream
 from raftq.queue.moving.shift import DueTimeShift
 from raftq.queue.state.export import DetachedPartition
 from raftq.queue.structures.chunks import run
@@ -25,6 +30,27 @@ from raftq.wire import operations as ops
 _STATE_BYTES: Final = 256 * KIB
 STREAM_BITS: Final = 62
 """The random bits of a stream's number. The next bit is set if its state keeps the due times."""
+_LOSS_MARK: Final = 0x6C6F73
+"""The first 24 of those bits if the state has a loss. The next 16 are then a hash of that loss."""
+_LOSS_HASH_BITS: Final = 16
+_LOSS_AT_BIT: Final = 22
+
+
+def _loss_label(damage: PartitionDamage | None) -> int:
+    """What the number of a stream says of its state's loss; 0 if it has none."""
+    if damage is None or not damage.has_loss:
+        return 0
+    digest = xxh3_64_intdigest(repr((damage.is_state_lost, damage.lost)).encode())
+    return _LOSS_MARK << _LOSS_HASH_BITS | digest % (1 << _LOSS_HASH_BITS)
+
+
+def has_other_loss(stream: int, damage: PartitionDamage | None) -> bool:
+    """Whether this encoding of a state has given up messages, and not those that the damage costs now.
+
+    It may be that of an interrupted restore, after which files were repaired.
+    """
+    label = stream % (1 << STREAM_BITS) >> _LOSS_AT_BIT
+    return label >> _LOSS_HASH_BITS == _LOSS_MARK and label != _loss_label(damage)
 
 
 def keeps_due_times(stream: int) -> bool:
@@ -42,6 +68,8 @@ class SavedSource:
         stream: A random number of `STREAM_BITS`. It names an encoding of the state, so a copy can resume it.
         state: The importable state, if it is decoded already.
         target_time: Reads the target's log time. With it, the state keeps its due times.
+        damage: The damage in the partition's files, if any.
+        level: The target's feature level.
     """
 
     def __init__(
@@ -53,15 +81,24 @@ class SavedSource:
         *,
         state: DetachedPartition | None = None,
         target_time: Callable[[], Awaitable[int]] | None = None,
+        damage: PartitionDamage | None = None,
+        level: int = FEATURE_LEVEL,
     ) -> None:
         self._repository = repository
-        self._key = (queue.id, Partition(number))
+        self._queue = queue
+        self._number = number
+        self._damage = damage
+        self._level = level
         self._saved = queue.partitions[number]
         # A piece is an object with a range of the partition's batches.
-        self._pieces = ReadAhead(repository, self._saved.pieces)
+        self._pieces = damage.pieces() if damage else self._saved.pieces
+        self._reads = ReadAhead(repository, self._pieces, self._read_piece)
         self._decoded = state
         self._target_time = target_time
         self._subtracted = 0
+        if label := _loss_label(damage):
+            # The highest random bit stays clear, because each new encoding adds one.
+            stream = label << _LOSS_AT_BIT | stream % (1 << _LOSS_AT_BIT - 1)
         self._stream = stream | 1 << STREAM_BITS if target_time else stream
         self._position = 0
         self._encoded: Iterator[bytes] | None = None
@@ -81,22 +118,38 @@ class SavedSource:
         return self._subtracted or measured
 
     async def _encode_state(self) -> Iterator[bytes]:
-        state = self._decoded or await offload(importable, self._repository, self._key, self._saved)
+        state = self._decoded or await offload(
+            restorable_state, self._repository, self._queue, self._number, self._damage
+        )
         self._decoded = None
         if self._target_time is not None:
             # A negative age means that a clock is wrong. The remaining delays are then the better guide.
             self._subtracted = max(await self._target_time() - self._saved.log_time, 0)
             await offload(run, DueTimeShift(-self._subtracted).partition(state.partition))
+        is_target_old = not levels.KEPT_FILES.at(self._level)
+        if self._damage and is_target_old and compat.can_unfold(state.partition):
+            # Such a cluster has no record of lost messages, and needs none for those that are discarded.
+            state = state._replace(partition=compat.unfolded(state.partition))
         return state_stream.encode(state)
 
+    def _read_piece(self, piece: SavedPiece) -> bytes:
+        if self._damage is None or piece.digest not in self._damage.salvaged:
+            return self._repository.get(piece.digest)
+        # The manifest's own record of the piece has the offsets of its damaged batches too.
+        [whole] = [each for each in self._saved.pieces if each.digest == piece.digest]
+        left = salvage(self._repository, whole, self._number, self._saved.log_time)
+        if left.ranges != piece.ranges:
+            raise Corrupted(f"objects/{piece.digest} has changed during the restore; repeat it")
+        return left.data
+
     async def _batches(self, start: int) -> ops.ExportedBatches:
-        saved = self._saved.pieces
+        saved = self._pieces
         at = bisect_right(saved, start, key=lambda piece: piece.stop)
         data = b""
         end = stop = saved[-1].stop if saved else 0
         if at < len(saved):
             # A piece names the end of the one before, so that the target can tell a loss from a gap.
-            data = pieces.placed_after(await self._pieces.get(at), start)
+            data = pieces.placed_after(await self._reads.get(at), start)
             stop = saved[at].stop
         return {"data": data, "stop": stop, "end": end, "log_time": self._saved.log_time}
 

@@ -94,10 +94,18 @@ class Uploads(Transfers):
 
 
 class ReadAhead:
-    """Prefetches the objects with one partition's batches. A restore copies two partitions at a time."""
+    """Prefetches the objects with one partition's batches. A restore copies two partitions at a time.
 
-    def __init__(self, repository: BackupRepository, pieces: Sequence[SavedPiece]) -> None:
-        self._repository = repository
+    `read` replaces the plain read of a piece from the repository. It runs on a thread.
+    """
+
+    def __init__(
+        self,
+        repository: BackupRepository,
+        pieces: Sequence[SavedPiece],
+        read: Callable[[SavedPiece], bytes] | None = None,
+    ) -> None:
+        self._read = read or (lambda piece: repository.get(piece.digest))
         self._pieces = pieces
         self._reads: dict[int, asyncio.Future[bytes]] = {}
 
@@ -111,7 +119,7 @@ class ReadAhead:
             if (size := size + piece.size) > BYTES_MAX // 2 and self._reads:
                 break
             read = earlier.pop(at, None)
-            self._reads[at] = read or start_task(offload(self._repository.get, piece.digest))
+            self._reads[at] = read or start_task(offload(self._read, piece))
         for unused in earlier.values():
             unused.cancel()
         return await self._reads.pop(index)

@@ -5,6 +5,7 @@ A queue that is being restored has a note, in a label or in its import, that nam
 """
 
 from collections.abc import Mapping
+from functools import partial
 
 from raftq.backup.cluster import ClusterRequests
 from raftq.backup.manifest import Manifest
@@ -51,7 +52,7 @@ async def interrupted_backup(
         notes = {name: note for name, note in notes.items() if name in names.values()}
     for name in reversed(backups_of(notes)):
         if name in await offload(repository.backups):
-            manifest = await offload(repository.manifest, name)
+            manifest = await offload(partial(repository.manifest, name, corrects=True))
             for saved in manifest.queues:
                 target = saved.name if names is None else names.get(saved.name, "")
                 if notes.get(target) == ops.restore_note(name, saved.id):

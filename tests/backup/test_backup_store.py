@@ -94,15 +94,16 @@ def test_a_store_belongs_to_one_cluster(node):
         back_up(other, repository)
 
 
-def test_any_damaged_or_missing_file_is_refused_before_a_queue_exists(node):
+def test_any_needed_file_that_is_damaged_or_missing_is_refused_before_a_queue_exists(node):
     repository = new_repository()
     send(node, range(40))
-    back_up(node, repository)
+    users = f"objects/{back_up(node, repository).users}"
     files = repository.store.files
+    del files[users]
 
     async def attempts(client):
         for name, data in list(files.items()):
-            for damaged in data[:-1], data[:-1] + bytes([data[-1] ^ 1]), None:
+            for damaged in data[:-1], data[:-1] + bytes([data[-1] ^ 3]), None:
                 files[name] = damaged
                 if damaged is None:
                     del files[name]
@@ -113,7 +114,7 @@ def test_any_damaged_or_missing_file_is_refused_before_a_queue_exists(node):
             files[name] = data
         return [each.name for each in await client.list_queues()]
 
-    assert len(files) == 5
+    assert len(files) == 4
     assert run(node, attempts) == ["q"]
 
 

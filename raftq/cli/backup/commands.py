@@ -4,8 +4,9 @@ The commands parse options, show progress and print results. `raftq.backup` does
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -15,6 +16,7 @@ from raftq.backup import prune as pruning
 from raftq.backup import restore as restoring
 from raftq.backup import verify as verifying
 from raftq.backup.credentials import read_users
+from raftq.backup.damage import choose_backup
 from raftq.backup.manifest import Manifest, check_complete, lacking
 from raftq.backup.repository import BackupRepository
 from raftq.backup.transfers import THREADS
@@ -37,7 +39,7 @@ from raftq.cli.framework.tables import print_table
 from raftq.cli.framework.void_versions import hands_out_versions, warn_of_void_versions
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
-from raftq.env.offload import set_threads
+from raftq.env.offload import offload, set_threads
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import exit_on_sigterm
 from raftq.errors import Corrupted
@@ -63,6 +65,12 @@ KeepDueTimesOption = Annotated[
     typer.Option(
         "--keep-due-times",
         help="Deliver scheduled messages and retries at their original times, and overdue ones at once.",
+    ),
+]
+AcceptLossOption = Annotated[
+    bool,
+    typer.Option(
+        "--accept-loss", help="Give up what damaged files have lost, list it, and restore the rest."
     ),
 ]
 StrictOption = Annotated[
@@ -146,6 +154,8 @@ def create(
     Later runs copy only new messages. It needs the admin permission. A passphrase encrypts the users'
     credentials. S3 needs one, or --no-users, if the cluster has users.
 
+    It warns of the files that `raftq backup verify` has marked as damaged, and copies the needed ones again.
+
     Standby queues and unfinished restores are incomplete: a backup lacks their messages. If all queues
     are, or with --strict any, it makes no backup and exits with 1.
 
@@ -176,7 +186,9 @@ def create(
         manifest, written = with_client(servers, work), repository.written_bytes
     _warn_of_incomplete(manifest, as_json=as_json)
     text = f"created backup {manifest.name}: {_summary(manifest)}; wrote {_mib(written)}"
-    print_result(as_json, text, **_facts(manifest), written_bytes=written)
+    print_result(
+        as_json, text, **_facts(manifest), written_bytes=written, damaged_files=repository.marked
+    )
 
 
 @app.command("list")
@@ -293,6 +305,7 @@ def restore(
         ),
     ] = False,
     keep_due_times: KeepDueTimesOption = False,
+    accept_loss: AcceptLossOption = False,
     passphrase_file: PassphraseOption = None,
     timeout: TimeoutOption = DEFAULT_SERVERS.timeout,
     as_json: JsonOption = False,
@@ -301,6 +314,8 @@ def restore(
 
     Scheduled messages are postponed by the backup's age, unless you give --keep-due-times. Nothing
     expires on arrival. It ends with the next steps, such as the tokens to replace and the next backup.
+
+    If damage has cost messages that are still needed, it lists them, and changes nothing without --accept-loss.
 
     After an interruption, repeat it with --skip-existing.
     Versions and offsets from before the restore are invalid, because later offsets are used again.
@@ -317,20 +332,24 @@ def restore(
     names = dict(zip(queue, new_names or queue, strict=True)) if queue else None
     repository = _repository(destination, as_json=as_json)
     passphrase = possible_passphrases(passphrase_file)
-    manifest = repository.manifest(backup)
+    with suppress(Corrupted):  # An unknown backup is refused without waiting for a cluster.
+        repository.manifest(backup)
 
-    async def work(client: AsyncClient) -> restoring.RestoreResult:
-        nonlocal manifest
+    async def work(client: AsyncClient) -> tuple[restoring.RestoreResult, Manifest]:
         set_threads(THREADS)
         begun = None if backup else await interrupted_backup(client, repository, names)
-        if begun and begun.name != manifest.name:
-            print_warning(
-                f"continuing the unfinished restore from backup {begun.name}, which is not the newest",
+        manifest, passed_over = await offload(
+            partial(
+                _backup_to_restore,
+                repository,
+                backup,
+                begun,
+                accept_loss=accept_loss,
                 as_json=as_json,
             )
-            manifest = begun
+        )
         with ProgressBar() as bar:
-            return await restoring.restore(
+            result = await restoring.restore(
                 client,
                 repository,
                 manifest,
@@ -340,12 +359,34 @@ def restore(
                 skip_existing=skip_existing,
                 keeps_dead_letter_queue=keep_dead_letter_queue,
                 keep_due_times=keep_due_times,
+                accept_loss=accept_loss,
                 progress=_shown(bar),
             )
+        result.lost_backups = passed_over
+        return result, manifest
 
-    result = with_client(ServerOptions(url, timeout), work)
+    result, manifest = with_client(ServerOptions(url, timeout), work)
     _warn_of_incomplete(manifest, as_json=as_json)
     _show_restored(result, manifest, url, as_json=as_json)
+
+
+def _backup_to_restore(
+    repository: BackupRepository,
+    name: str | None,
+    begun: Manifest | None,
+    *,
+    accept_loss: bool,
+    as_json: bool,
+) -> tuple[Manifest, list[str]]:
+    """As `choose_backup`, but an unfinished restore continues with the backup that it has `begun` with."""
+    if begun is None:
+        return choose_backup(repository, name, accept_loss=accept_loss)
+    if begun.name != repository.backups()[-1]:
+        print_warning(
+            f"continuing the unfinished restore from backup {begun.name}, which is not the newest",
+            as_json=as_json,
+        )
+    return begun, []
 
 
 def _show_restored(
@@ -375,6 +416,8 @@ def _show_restored(
     for kind, found in lists.items():
         if found:
             print_text(f"{kind}: {', '.join(found)}")
+    for line in result.describe_loss():
+        print_text(line)
     if due_times := result.due_times_text():
         print_text(due_times)
     print_next_steps(result.next_steps, url)

@@ -4,23 +4,28 @@ Unlike in a move between groups, the partition stays in service, and its state i
 states that are captured together are called a cut.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from itertools import chain
 from weakref import ref
 
 from raftq import levels
+from raftq.filters.revisions import newest_of_each
 from raftq.ids import Index, Micros, QueueId, SessionId, Term
 from raftq.ids import Partition as PartitionNumber
 from raftq.limits import FEATURE_LEVEL, MAX_STATE_BYTES
 from raftq.machine import Meta, finish
 from raftq.queue.administration.operations import forward
 from raftq.queue.commands.forward import Forward
+from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.queue.moving import compat, loading, losses, source, state_stream
 from raftq.queue.state.export import DetachedPartition
 from raftq.queue.state.group import QueueGroupState
 from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.transit import VERIFIED, TransitRecord
+from raftq.queue.structures.chunks import run
 from raftq.queue.structures.ranges import RangeSet, union
+from raftq.queue_options import SubscriptionSpec
 
 
 class BackupCaptures:
@@ -94,6 +99,8 @@ def importable(
     offsets: RangeSet,
     arrived: Collection[str],
     shift: int = 0,
+    *,
+    lost: RangeSet | None = None,
 ) -> DetachedPartition:
     """Turn a captured state into one that an import accepts, with no delivery or forwarding in progress.
 
@@ -103,6 +110,7 @@ def importable(
         offsets: The offsets of the batches that were saved with it.
         arrived: The subscriptions whose batch being forwarded is in the dead-letter queue's captured state.
         shift: Microseconds to add to its log times.
+        lost: Messages to discard if they are needed, as a recovery does.
 
     Raises: Corrupted if the state is another partition's, or needs other batches.
     """
@@ -134,6 +142,57 @@ def importable(
             following = shipment._replace(sequence=shipment.sequence + (name in arrived))
             forward(state, meta, Forward(partition.queue, partition.number, name, following, ()))
         losses.requeue_all(state, meta, partition, subscription)
+    if lost:
+        losses.discard(state, meta, partition, lost)
+    return _detached(state, partition, now)
+
+
+def without_lost(
+    key: tuple[int, int], captured: DetachedPartition, lost: RangeSet, arrived: Collection[str]
+) -> DetachedPartition:
+    """As `importable`, for a copy that has every needed message except the `lost` ones, which are discarded."""
+    everything = RangeSet()
+    if end := captured.partition.next_offset:
+        everything.add(0, end)
+    return importable(key, captured, everything, arrived, lost=lost)
+
+
+def lacking(
+    key: tuple[int, int], captured: DetachedPartition, offsets: RangeSet, arrived: Collection[str]
+) -> list[tuple[int, int]]:
+    """The messages that a captured state needs beyond these offsets. Arguments and errors are as for `importable`."""
+    lost_before = union(captured.partition.bounds.lost)
+    absent = union(offsets.missing(0, captured.partition.next_offset))
+    lost = without_lost(key, captured, absent, arrived).partition.bounds.lost
+    return [part for each in lost for part in lost_before.missing(*each)]
+
+
+def empty(
+    key: tuple[int, int],
+    config: QueueConfig,
+    subscriptions: Sequence[SubscriptionSpec],
+    *,
+    end: int,
+    now: int,
+) -> DetachedPartition:
+    """An importable state without messages, whose next offset is `end`. It replaces one that is lost.
+
+    It gets the newest version of each of the `subscriptions`, or else the default one.
+    """
+    queue = QueueId(key[0])
+    partition = Partition(queue, PartitionNumber(key[1]), 1, config, first_offset=end)
+    run(partition.traits.restore([each and (end, b"") for each in partition.traits.encoded()]))
+    state = QueueGroupState()
+    state.open_partition(partition)
+    for spec in newest_of_each(subscriptions or [SubscriptionSpec(DEFAULT_SUBSCRIPTION)]):
+        subscription = Subscription.of(queue, spec, end)
+        if spec.expires_us:
+            subscription.used = now
+        partition.begin(subscription, sorts_later=False)
+    return _detached(state, partition, now)
+
+
+def _detached(state: QueueGroupState, partition: Partition, now: int) -> DetachedPartition:
     detached = source.detach(state, partition, origin=0, now=now)
     for subscription in partition.subscriptions.values():
         subscription.slot = 0  # It would name another subscription in the next group.

@@ -9,6 +9,7 @@ A piece has some consecutive stored batches of one partition:
 `after` is the end of the piece before, so that the target can tell a lost piece from a gap in the offsets.
 """
 
+import re
 from array import array
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -168,6 +169,28 @@ def _table(view: memoryview) -> tuple[int, Iterator[tuple[int, ...]], int]:
     if count >= MAX_COMMANDS or view[end:at] != _CHECKSUM.pack(xxh3_64_intdigest(view[:end])):
         raise Corrupted("a piece of batches does not match its checksum")
     return count, _ROW.iter_unpack(view[_HEAD.size : end]), at
+
+
+def intact_batches(piece: bytes) -> list[CopiedBatch]:
+    """Return the batches of a damaged piece that match their rows. Raises: RaftqError if its table is damaged."""
+    _, table, at = _table(memoryview(piece))
+    found = []
+    for base, time, length, checksum in table:
+        data = piece[at : at + length]
+        at += length
+        with suppress(RaftqError):
+            if batch.verify(data).checksum == checksum:
+                found.append(CopiedBatch(Offset(base), time, data))
+    return found
+
+
+def claimed_time(table: bytes, base_offset: int, data: bytes) -> int:
+    """The unverified time in a damaged table's row for this batch; 0 if the rest of that row is damaged."""
+    [checksum] = _CHECKSUM.unpack_from(data, _BATCH_CHECKSUM_AT)
+    row = _ROW.pack(base_offset, 0, len(data), checksum)
+    pattern = re.escape(row[:8]) + b"(.{8})" + re.escape(row[16:])
+    found = re.search(pattern, table, re.DOTALL)
+    return int.from_bytes(found[1], "little", signed=True) if found else 0
 
 
 def follows(piece: Buffer) -> int:
