@@ -104,6 +104,9 @@ def importable(
 ) -> DetachedPartition:
     """Turn a captured state into one that an import accepts, with no delivery or forwarding in progress.
 
+    A restore and a promotion both end here. A promotion runs this in the state machine, so its result must not
+    change for an entry that is logged already.
+
     Args:
         key: The partition's queue id and number.
         captured: The decoded state, which is changed.
@@ -196,6 +199,8 @@ def _detached(state: QueueGroupState, partition: Partition, now: int) -> Detache
     detached = source.detach(state, partition, origin=0, now=now)
     for subscription in partition.subscriptions.values():
         subscription.slot = 0  # It would name another subscription in the next group.
+    # The mirrors of the original cannot go on from this copy, and would never release what they hold.
+    partition.holds.clear()
     return detached
 
 

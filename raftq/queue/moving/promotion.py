@@ -71,7 +71,7 @@ def _install(
     source_queue: int,
     chosen: StandbyGeneration,
 ) -> tuple[Effect, ...]:
-    """Import a saved state as a restore does: deliveries are requeued, and any forwarding is resolved."""
+    """Import a saved state as a restore does: deliveries are requeued, forwarding is resolved, and holds end."""
     transit = TransitRecord(
         standby.queue, standby.number, move=0, phase=VERIFIED, arrival=standby.arrival
     )
@@ -83,7 +83,6 @@ def _install(
     transit.loaded = _adapted(transit, source_queue, chosen)
     partition = transit.loaded.partition
     cut_end = partition.next_offset
-    partition.holds.clear()  # These retention holds belong to mirrors of the primary.
     _skip_to(partition, standby.copied)
     truncated_index, _ = state.shared.released
     if truncated_index and partition.bounds.truncatable:
