@@ -1,5 +1,5 @@
-"""Builds the advice that the commands print after a restore or a standby's promotion: which credentials to
-replace, where to back up next, and what to check.
+"""Builds the advice that the commands print after a restore, a standby's promotion or a recovery: which
+credentials to replace, where to back up next, and what to check.
 """
 
 import shlex
@@ -31,6 +31,11 @@ class NextStep:
 
 
 _CHECK: Final = NextStep("Check that the cluster would survive a failure.", "raftq cluster check")
+_MOVE_BACKUP: Final = NextStep(
+    "Move the scheduled backup to this cluster, and run it now. It needs a directory or prefix of its "
+    "own, because that of a cluster with another id refuses it.",
+    "raftq backup create DEST",
+)
 
 
 def after_restore(
@@ -48,7 +53,7 @@ def after_restore(
         new_cluster: The target's id, if the backup is of another cluster.
         credentials: How the backup keeps them. The next one should protect them equally.
     """
-    return [*map(_replace, left_out), _back_up(store, new_cluster, credentials), _CHECK]
+    return _steps([*map(_replace, left_out)], _back_up(store, new_cluster, credentials))
 
 
 def after_promotion(*, is_secured: bool) -> list[NextStep]:
@@ -58,12 +63,17 @@ def after_promotion(*, is_secured: bool) -> list[NextStep]:
         "including the gateway and the backup job, a credential of this cluster.",
         "raftq user token list",
     )
-    backup = NextStep(
-        "Move the scheduled backup to this cluster, and run it now. It needs a directory or "
-        "prefix of its own, because the primary's refuses it.",
-        "raftq backup create DEST",
-    )
-    return [credentials, backup, _CHECK] if is_secured else [backup, _CHECK]
+    return _steps([credentials] if is_secured else [], _MOVE_BACKUP)
+
+
+def after_recovery(*, has_new_id: bool) -> list[NextStep]:
+    """The steps after a recovery, once its nodes run. A cluster whose metadata was recovered has a new id."""
+    return _steps([], _MOVE_BACKUP if has_new_id else _back_up("DEST", None, "plain"))
+
+
+def _steps(credentials: list[NextStep], backup: NextStep) -> list[NextStep]:
+    """The order of all advice: let the programs work again, save the new state, and check the cluster."""
+    return [*credentials, backup, _CHECK]
 
 
 def _replace(credential: Credential) -> NextStep:

@@ -45,14 +45,14 @@ from raftq.partition_copy import PartitionCopy, copy_partitions
 from raftq.queue_options import LINK_OPTIONS, exported_options
 from raftq.reserved_names import RESTORE_LABEL
 from raftq.task_groups import together
+from raftq.text import going_back
 from raftq.text.parsing import exact_duration
-from raftq.text.plurals import abridged, counted
+from raftq.text.plurals import counted
 from raftq.wire import operations as ops
 
 _QUEUES_AT_ONCE: Final = 500
 """A cluster runs at most 1,000 moves."""
 _POLL_SECONDS: Final = 0.05
-_NAMES_SHOWN: Final = 10
 _FORWARDING: Final = "dead_letter_queue"
 _LABEL: Final = f"label:{RESTORE_LABEL}"
 """The key of that label in a queue's stored configuration."""
@@ -84,6 +84,10 @@ class RestoreResult(RestoreLosses):
     # The saved tokens and access keys that the cluster lacks.
     left_out: list[Credential] = field(default_factory=list)
     next_steps: list[NextStep] = field(default_factory=list)
+    versions_void: bool = False
+    """Whether a restored queue's writers are likely to keep key versions or offsets."""
+    positions_warning: str | None = None
+    """Says that stored positions can name other messages now; None if no queue was restored."""
 
     def due_times_text(self) -> str | None:
         """Says what became of the scheduled messages, if there are any."""
@@ -180,6 +184,7 @@ async def restore(
             result.warnings.append("the backup was made with --no-users, so it has no users")
     if is_whole and is_secured:
         result.left_out = await accounts.left_out(now)
+    run.note_reused_offsets()
     result.next_steps = after_restore(
         result.left_out,
         store=str(repository.store),
@@ -337,15 +342,11 @@ class _RestoreRun:
                 without_creator.setdefault(reason, []).append(target.name)
             target.queue = target.queue or await self._create(target)
             if not self._placement.add(target.saved, target.queue):
-                self.result.warnings.append(
-                    f"queue {target.name!r} could not be placed with the queues that transactions "
-                    "used it with; move it to their groups with `raftq queue move`"
-                )
+                self.result.warnings.append(going_back.split_from_its_transactions(target.name))
             if target.move is None and count < _QUEUES_AT_ONCE and target.saved.name not in bases:
                 await self._begin(target)
         self.result.warnings += [
-            f"{reason}, so the quotas `queues` and `stored_bytes` count these queues against the "
-            f"user who restored them: {abridged(names, _NAMES_SHOWN)}"
+            going_back.without_creator(reason, names, counted_against="the user who restored them")
             for reason, names in without_creator.items()
         ]
 
@@ -403,6 +404,16 @@ class _RestoreRun:
             for target in some:
                 self._count_scheduled(target)
                 target.copies.clear()
+
+    def note_reused_offsets(self) -> None:
+        """Put the warning about stored positions into the result. An interrupted run has not given it."""
+        result = self.result
+        restored = [each for each in self._manifest.queues if each.name in result.queues]
+        result.versions_void = any(going_back.hands_out_versions(each.config) for each in restored)
+        if restored or self._finished:
+            result.positions_warning = going_back.reused_offsets(
+                "restore", are_versions_void=result.versions_void
+            )
 
     def _postponed(self, target: _RestoredQueue) -> list[tuple[int, int]]:
         """The number of postponed messages and the microseconds, for each partition that has any."""

@@ -184,7 +184,9 @@ class Node:
             decision = recover.finish(environment)
             if decision is not None:
                 _log.warning(
-                    "forced recovery finished", groups=[row.group for row in decision.rows]
+                    "forced recovery finished",
+                    groups=[row.group for row in decision.rows],
+                    note=decision.positions_warning,
                 )
             self.identity = identities.load(environment, name=config.name, members=config.members)
             identities.check_supported(self.identity.level, config.max_feature_level)

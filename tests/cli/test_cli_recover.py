@@ -125,6 +125,7 @@ def test_what_was_decided_and_not_finished_is_finished_first(survivor, run, obje
     assert (survivor / "recover").exists()
     done = run("cluster", "recover", "--data", survivor)
     assert "finished an interrupted recovery" in done.stdout
+    assert "raftq backup create" in done.stdout
     assert "handed out before this recovery are void" in done.stderr
     assert not (survivor / "recover").exists()
     (found,) = objects("cluster", "recover", "--data", survivor)
@@ -136,7 +137,13 @@ def test_it_says_that_earlier_versions_are_void(survivor, run):
     assert "versions handed out before the recovery are void" in run(*command, "--dry-run").stdout
     assert json.loads(run(*command, "--dry-run", "--json").stdout)["versions_void"] is False
     done = run(*command, "--yes", "--json")
-    assert json.loads(done.stdout)["versions_void"] is True
+    report = json.loads(done.stdout)
+    assert report["versions_void"] is True
+    assert report["positions_warning"] == json.loads(done.stderr.splitlines()[-1])["warning"]
+    assert "positions (partition and offset)" in report["positions_warning"]
+    backup, check = report["next_steps"]
+    assert "prefix of its own" in backup["text"]
+    assert check["command"] == "raftq cluster check"
     assert "handed out before this recovery are void" in done.stderr
 
 

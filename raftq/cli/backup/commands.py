@@ -36,7 +36,6 @@ from raftq.cli.framework.options import (
 from raftq.cli.framework.output import iso, print_json, print_result, print_text, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
-from raftq.cli.framework.void_versions import hands_out_versions, warn_of_void_versions
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
 from raftq.env.offload import offload, set_threads
@@ -318,7 +317,7 @@ def restore(
     If damage has cost messages that are still needed, it lists them, and changes nothing without --accept-loss.
 
     After an interruption, repeat it with --skip-existing.
-    Versions and offsets from before the restore are invalid, because later offsets are used again.
+    Versions, offsets and stored positions from before the restore are invalid, because later offsets are used again.
 
     ```
     raftq backup restore /backups/raftq --to raftq://new1:7400 --keep-due-times
@@ -367,7 +366,7 @@ def restore(
 
     result, manifest = with_client(ServerOptions(url, timeout), work)
     _warn_of_incomplete(manifest, as_json=as_json)
-    _show_restored(result, manifest, url, as_json=as_json)
+    _show_restored(result, url, as_json=as_json)
 
 
 def _backup_to_restore(
@@ -389,16 +388,11 @@ def _backup_to_restore(
     return begun, []
 
 
-def _show_restored(
-    result: restoring.RestoreResult, manifest: Manifest, url: str, *, as_json: bool
-) -> None:
+def _show_restored(result: restoring.RestoreResult, url: str, *, as_json: bool) -> None:
     for warning in result.warnings:
         print_warning(warning, as_json=as_json)
-    restored = [each for each in manifest.queues if each.name in result.queues]
-    # Writers may keep key versions or offsets for conditional appends, and a restore reuses those numbers.
-    are_versions_void = any(hands_out_versions(each.config) for each in restored)
-    if are_versions_void:
-        warn_of_void_versions("restore", as_json=as_json)
+    if result.positions_warning:
+        print_warning(result.positions_warning, as_json=as_json)
     lists = {
         "queues": [old if old == new else f"{old} as {new}" for old, new in result.queues.items()],
         "users": result.users,
@@ -409,7 +403,6 @@ def _show_restored(
         as_json,
         f"restored backup {result.backup}",
         **asdict(result) | {"next_steps": step_maps(result.next_steps, url)},
-        versions_void=are_versions_void,
     )
     if as_json:
         return

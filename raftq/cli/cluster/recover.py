@@ -18,10 +18,11 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 import typer
 
-from raftq.cli.framework.options import DIRECTORY, JsonOption, YesOption
-from raftq.cli.framework.output import print_json, print_note, print_text
+from raftq.backup.next_steps import NextStep, after_recovery
+from raftq.cli.framework.next_steps import print_next_steps, step_maps
+from raftq.cli.framework.options import DEFAULT_SERVERS, DIRECTORY, JsonOption, YesOption
+from raftq.cli.framework.output import print_json, print_note, print_text, print_warning
 from raftq.cli.framework.tables import print_table
-from raftq.cli.framework.void_versions import warn_of_void_versions
 from raftq.embedded.recovery import (
     METADATA_GROUP,
     QuorumRecovery,
@@ -38,7 +39,8 @@ from raftq.text.parsing import decode_text, parse_path
 
 _LOST: Final = (
     "Writes that the lost majority acknowledged and that are not on this disk are lost permanently. "
-    "Their offsets are used again, so versions handed out before the recovery are void."
+    "Their offsets are used again, so versions handed out before the recovery are void, and stored "
+    "positions can name other messages."
 )
 _UNMARKED: Final = (
     "Unacknowledged entries on this disk (at most those under 'unmarked') become committed: "
@@ -245,14 +247,39 @@ def _report(
     *,
     as_json: bool,
 ) -> None:
-    if any(map(_voids_versions, decisions.values())):
-        warn_of_void_versions("recovery", as_json=as_json)
+    _warn_of_positions(decisions.values(), as_json=as_json)
     for node, plan in planned:
         decision = decisions.get(node.name)
         if as_json:
             print_json(_result(node.recovery.survivor(), node.replicas, plan, decision))
         elif decision is not None:
-            _print_next_steps(node.name, decision)
+            _print_recovered(node.name, decision)
+    if not as_json:
+        print_next_steps(_next_steps(decisions.values()), DEFAULT_SERVERS.url)
+
+
+def _warn_of_positions(decisions: Collection[RecoveryDecision], *, as_json: bool) -> None:
+    """Print one warning for all processes of the node: the widest."""
+    warnings = [each.positions_warning for each in decisions if each.positions_warning]
+    if warnings:
+        print_warning(max(warnings, key=len), as_json=as_json)
+
+
+def _next_steps(decisions: Collection[RecoveryDecision]) -> list[NextStep]:
+    if not any(each.rows for each in decisions):
+        return []
+    return after_recovery(has_new_id=any(each.cluster for each in decisions))
+
+
+def _advice(decision: RecoveryDecision | None) -> dict[str, Any]:
+    """The keys of a `--json` report that say what a recovery means for programs, and what to do next."""
+    if decision is None:
+        return {"versions_void": False, "positions_warning": None, "next_steps": []}
+    return {
+        "versions_void": decision.voids_versions,
+        "positions_warning": decision.positions_warning,
+        "next_steps": step_maps(_next_steps([decision]), DEFAULT_SERVERS.url),
+    }
 
 
 def _plan_named_groups(
@@ -399,22 +426,16 @@ def _finish_first(
             for problem in held.problems:
                 print_note(f"group {held.group}: {problem}")
         recovery.finish()
-    are_versions_void = not dry_run and _voids_versions(pending)
-    if are_versions_void:
-        warn_of_void_versions("recovery", as_json=as_json)
+        _warn_of_positions([pending], as_json=as_json)
     if as_json and dry_run:
         print_json({"recovered": [], "pending": groups})
     elif as_json:
-        print_json({"recovered": groups, "pending": [], "versions_void": are_versions_void})
+        print_json({"recovered": groups, "pending": [], **_advice(pending)})
     elif dry_run:
         print_text(f"an interrupted recovery will finish at the next start: groups {groups}")
     else:
         print_text(f"finished an interrupted recovery: groups {groups}; start the node")
-
-
-def _voids_versions(decision: RecoveryDecision | None) -> bool:
-    """Whether the recovery includes a queue group, whose offsets and key versions may then be used again."""
-    return decision is not None and any(row.group != METADATA_GROUP for row in decision.rows)
+        print_next_steps(_next_steps([pending]), DEFAULT_SERVERS.url)
 
 
 def _undo_rejoins(nodes: list[_InspectedNode], *, dry_run: bool, as_json: bool) -> None:
@@ -518,7 +539,7 @@ def _confirm(name: str, *, as_json: bool) -> None:
         raise InvalidArgument("nothing was done: that is not the node's name")
 
 
-def _print_next_steps(name: str, decision: RecoveryDecision) -> None:
+def _print_recovered(name: str, decision: RecoveryDecision) -> None:
     for row in decision.rows:
         print_text(f"group {row.group} was recovered on {name}, as replica {row.replica}")
     if decision.successor:
@@ -567,5 +588,5 @@ def _result(
         if decision is not None
         else [],
         "cluster": f"{decision.cluster:032x}" if decision is not None and decision.cluster else "",
-        "versions_void": _voids_versions(decision),
+        **_advice(decision),
     }

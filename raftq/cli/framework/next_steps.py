@@ -1,4 +1,4 @@
-"""Prints the steps that an operator should take after restoring a backup or promoting a standby queue.
+"""Prints the steps that an operator should take after a restore, a standby's promotion or a recovery.
 
 Each step is a sentence and a command to paste.
 """

@@ -96,6 +96,7 @@ from raftq.storage import small_file
 from raftq.storage.group_log import GroupLog
 from raftq.storage.recovered import encode_recovered
 from raftq.storage.salvage import SalvagedLog
+from raftq.text.going_back import reused_offsets
 
 PATH: Final = "recover"
 TERM_STEP: Final = RECOVERY_TERMS
@@ -138,6 +139,18 @@ class RecoveryDecision(NamedTuple):
     """The groups whose losses the operator has accepted."""
     listed: tuple[ListedOutcome, ...] = ()
     """The recovery stops if it would keep less. Earlier releases do not store these."""
+
+    @property
+    def voids_versions(self) -> bool:
+        """Whether it includes a queue group, whose offsets and key versions may then be used again."""
+        return any(row.group != METADATA_GROUP for row in self.rows)
+
+    @property
+    def positions_warning(self) -> str | None:
+        """What programs must know about the positions that they have stored; None if no group is recovered."""
+        if not self.rows:
+            return None
+        return reused_offsets("recovery", are_versions_void=self.voids_versions)
 
 
 def examine(environment: Environment) -> tuple[Identity | None, list[ReplicaReport]]:
