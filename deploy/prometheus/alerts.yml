@@ -371,7 +371,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The standby of {{ $labels.queue }} is over a minute behind. Check raftq mirror --standby."
+          summary: "The standby of {{ $labels.queue }} is over a minute behind, or has no copy. Check raftq mirror --standby."
 
       # From `raftq archive --metrics`. Nodes keep unarchived entries for 10 minutes after it stops.
       - alert: RaftqArchiveBehind

@@ -84,6 +84,10 @@ class ClusterRequests:
                 raise InvalidArgument(str(error)) from error
         return await self.call(request)
 
+    def tell_all_nodes(self, request: ops.Call[ops.Reply], seconds: float) -> asyncio.Task[None]:
+        """Begin to send a request to every node that can be reached. Nobody has to await the task."""
+        return self._router.in_background(self._router.tell_all(request, seconds))
+
     async def _transfer(
         self, request: ops.Call[ops.Reply], size: int, seconds: float | None
     ) -> ops.Reply:

@@ -247,14 +247,21 @@ class NodeCollector(Collector):
         metadata, now = self._node.metadata.machine, self._node.environment.clock.wall()
         family = GaugeMetricFamily(
             "raftq_standby_lag_seconds",
-            "Age of a standby queue's last complete copy, or +Inf; aggregate with min by queue.",
+            "Age of a standby queue's last complete copy, or +Inf if the queue has none; aggregate with min by queue.",
             labels=["queue"],
         )
-        for row in metadata.standbys.values() if metadata else ():
+        if metadata is None:
+            return family
+        lags: dict[str, float] = {}
+        for row in metadata.standbys.values():
             # A standby is a copy of another cluster's queue. It has a `move` once it is promoted.
-            if metadata and not row.move and (queue := metadata.queue_by_id(row.queue)):
+            if not row.move and (queue := metadata.queue_by_id(row.queue)):
                 lag = max(now - row.cut_at, 0) / SECOND if row.generation else float("inf")
-                family.add_metric([queue.name], lag)
+                lags[queue.name] = lag
+        for name in self._node.context.standby_reports.uncopied(metadata):
+            lags[name] = float("inf")
+        for name, lag in lags.items():
+            family.add_metric([name], lag)
         return family
 
     def _moves(self) -> Iterator[Metric]:

@@ -31,6 +31,7 @@ The layers, highest first. Each component gets the `NodeContext` and the lower c
     events.py            what components can listen for
     log_leases.py        keeps logs from being compacted while audits and archivers read them
     metadata_view.py     cached metadata for the data path
+    standby_reports.py   keeps the mirrors' reports of the queues that have no standby here
     skip_notices.py      makes a purge wait for the messages of a hot key that workers have set aside
     connection_limit.py  the limit on client connections
 

@@ -18,6 +18,7 @@ from raftq.server.events import NodeEvents
 from raftq.server.log_leases import LogLeases
 from raftq.server.metadata_view import MetadataView
 from raftq.server.skip_notices import SkipNotices
+from raftq.server.standby_reports import StandbyReports
 from raftq.wire.operations import TlsFacts
 
 
@@ -84,6 +85,8 @@ class NodeContext:
     log_leases: LogLeases = field(init=False)
     """The claims with which audits and archivers keep the logs from being compacted."""
     buffers: BufferBudget = field(init=False)
+    standby_reports: StandbyReports = field(init=False)
+    """What mirrors have said about the queues that have no standby here."""
 
     def __post_init__(self) -> None:
         sizes = self.config.tuning.sizes
@@ -91,6 +94,7 @@ class NodeContext:
         self.events.closing.listen(self.log_leases.close)
         self.buffers = BufferBudget(self.config.name, self.config.buffer_bytes, self.loop, self.now)
         self.events.closed.listen(self.buffers.responses.stop)
+        self.standby_reports = StandbyReports(self.environment.disk)
 
     def peer_address(self) -> Address:
         """What the other nodes should dial."""

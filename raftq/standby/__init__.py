@@ -7,6 +7,8 @@ primary, as a backup does, and commits it on the standby as a numbered checkpoin
     selection    which queues are followed, and under which names
     queues       creates, claims, configures and deletes the standby queues
     continuity   whether the primary continues a standby, or may have lost its messages
+    placement    chooses their groups, so that transactions work after a promotion
+    reporting    tells the standby's nodes which queues have no standby
     partition    copies one partition's batches and states
     run          commits one checkpoint after another, until a commit fails
     mirror       repeats runs

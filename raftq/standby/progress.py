@@ -31,6 +31,8 @@ class StandbyProgress:
     """Matching queues that are still being restored or copied into the primary."""
     orphans: dict[str, str] = field(default_factory=dict)
     """Why a standby is kept although the primary lacks its queue, by the standby's name."""
+    split: list[str] = field(default_factory=list)
+    """The standbys that are in other groups than the queues that share their transactions."""
     generations: int = 0
     copied_bytes: int = 0
     error: str | None = None

@@ -5,12 +5,11 @@ A standby accepts changes only from the mirror with its `run` number, a fencing 
 the only copy of some messages gets `KEPT_RUN`, after which no mirror changes or deletes it.
 """
 
+import asyncio
 from contextlib import suppress
 from typing import Any, Final, cast
 
 from raftq.backup.cluster import ClusterRequests
-from raftq.backup.manifest import SavedQueue
-from raftq.backup.placement import RestorePlacement
 from raftq.client.compat import older_nodes
 from raftq.errors import (
     Busy,
@@ -24,6 +23,8 @@ from raftq.errors import (
 from raftq.ids import KEPT_RUN
 from raftq.queue_options import LINK_OPTIONS
 from raftq.standby.continuity import CannotFollow, PrimaryHistory, Unproven
+from raftq.standby.placement import StandbyPlacement
+from raftq.standby.reporting import NAMES_MAX, StandbyReporter
 from raftq.standby.selection import QueueSelection
 from raftq.task_groups import at_most
 from raftq.wire import operations as ops
@@ -55,6 +56,9 @@ class StandbyQueues:
         self._run = run
         self.rows: dict[str, ops.StandbyStatus] = {}
         """By name on the standby."""
+        self._reporter = StandbyReporter(target)
+        self._placement: StandbyPlacement | None = None
+        self._choosing_groups = asyncio.Lock()
 
     def row(self, queue: ops.CatalogQueue) -> ops.StandbyStatus | None:
         return self.rows.get(self._selection.target_name(queue["name"]))
@@ -77,7 +81,7 @@ class StandbyQueues:
             await self._delete(row)
             row = None
         if row is None:
-            row = await self._create(catalog, queue)
+            row = await self._place(catalog, queue)
         elif row["queue"]["state"] == "deleting":
             raise Busy(f"standby queue {row['name']!r} is being deleted")
         elif row["run"] != self._run:
@@ -86,7 +90,23 @@ class StandbyQueues:
         self.rows[row["name"]] = row
         return row
 
-    async def _create(self, catalog: ops.Catalog, queue: ops.CatalogQueue) -> ops.StandbyStatus:
+    def _placement_for(self, catalog: ops.Catalog) -> StandbyPlacement:
+        if self._placement is None or self._placement.catalog is not catalog:
+            self._placement = StandbyPlacement(catalog, self.rows.values())
+        return self._placement
+
+    async def _place(self, catalog: ops.Catalog, queue: ops.CatalogQueue) -> ops.StandbyStatus:
+        """Create a standby in the groups where it belongs. Raises: CannotFollow."""
+        placement = self._placement_for(catalog)
+        async with self._choosing_groups:
+            if not all(placement.ties(queue)["groups"]):
+                # The cluster chooses a group for this queue, and the next queues must follow that choice.
+                return await self._create(placement, queue)
+        return await self._create(placement, queue)
+
+    async def _create(
+        self, placement: StandbyPlacement, queue: ops.CatalogQueue
+    ) -> ops.StandbyStatus:
         """Create a standby, still without its dead-letter queue, which may not exist yet.
 
         Raises: CannotFollow.
@@ -96,15 +116,14 @@ class StandbyQueues:
         colocation = {_COLOCATION: base["name"]} if base and is_matching else {}
         request = ops.CREATE_STANDBY(
             name=self._selection.target_name(queue["name"]),
-            config=_config(queue, colocation),
-            # It has a `family` if transactions tie it to other queues.
-            ties=self._ties(catalog, queue) if queue["family"] else None,
-            source=catalog["cluster"],
+            config=_config(queue, colocation, len(queue["groups"])),
+            ties=placement.ties(queue),
+            source=placement.catalog["cluster"],
             source_queue=queue["id"],
             run=self._run,
         )
         try:
-            return (await self._create_as(queue.get("creator"), request))["standby"]
+            row = (await self._create_as(queue.get("creator"), request))["standby"]
         except QueueExists as error:
             raise CannotFollow(
                 "the target has a queue of that name, and a mirror overwrites nothing; save its "
@@ -112,6 +131,8 @@ class StandbyQueues:
             ) from error
         except (InvalidArgument, UnsupportedVersion) as error:
             raise CannotFollow(str(error)) from error
+        placement.add(row)
+        return row
 
     async def _create_as(
         self, creator: str | None, request: ops.Call[ops.OneStandby]
@@ -125,22 +146,7 @@ class StandbyQueues:
                     raise
         return await self._target.call_unless_full(request)
 
-    def _ties(self, catalog: ops.Catalog, queue: ops.CatalogQueue) -> ops.QueueTies | None:
-        """Return the standby's placement constraints: partitions that share transactions need one group."""
-        saved = {
-            each["id"]: SavedQueue(
-                each["id"], each["name"], each["config"], [], [*each["groups"]], each["family"],
-                each["reach"],
-            )
-            for each in catalog["queues"]
-        }  # fmt: skip
-        placement = RestorePlacement(list(saved.values()))
-        for row in self.rows.values():
-            if row["source"] == catalog["cluster"] and row["source_queue"] in saved:
-                placement.add(saved[row["source_queue"]], row["queue"])
-        return placement.ties(saved[queue["id"]])
-
-    async def configure(self, queue: ops.CatalogQueue) -> str | None:
+    async def configure(self, catalog: ops.Catalog, queue: ops.CatalogQueue) -> str | None:
         """Copy a claimed queue's configuration. Return why it has no dead-letter queue, if so.
 
         Raises: CannotFollow.
@@ -157,13 +163,15 @@ class StandbyQueues:
             )
         elif other:
             try:
-                await self._update(queue, links | {_FORWARDING: self._selection.target_name(other)})
+                await self._update(
+                    catalog, queue, links | {_FORWARDING: self._selection.target_name(other)}
+                )
             except (InvalidArgument, Throttled) as error:
                 problem = str(error)
             else:
                 return None
         try:
-            await self._update(queue, links)
+            await self._update(catalog, queue, links)
         except (InvalidArgument, Throttled) as error:
             raise CannotFollow(str(error)) from error
         return problem
@@ -174,12 +182,75 @@ class StandbyQueues:
         is_standby = row and row["source"] == own["source"] and row["state"] in WAITING
         return own["name"] != queue["name"] and not is_standby
 
-    async def _update(self, queue: ops.CatalogQueue, links: dict[str, Any]) -> None:
-        name, config = self._selection.target_name(queue["name"]), _config(queue, links)
+    async def _update(
+        self, catalog: ops.Catalog, queue: ops.CatalogQueue, links: dict[str, Any]
+    ) -> None:
+        """Give a standby its queue's partitions, configuration and record of transactions."""
+        name = self._selection.target_name(queue["name"])
+        while (present := len(self.rows[name]["queue"]["partitions"])) < len(queue["groups"]):
+            placement = self._placement_for(catalog)
+            ties = placement.next_growth(queue, present)
+            await self._send_update(queue, links, len(ties["groups"]), ties)
+            placement.add(self.rows[name], first_partition=present)
+        row = self.rows[name]
+        if queue["family"] and self._placement_for(catalog).lacks_record(row):
+            await self._send_update(queue, links, present, self._placement_for(catalog).ties(queue))
+        elif row["queue"]["config"] != _config(queue, links, present):
+            await self._send_update(queue, links, present, None)
+
+    async def _send_update(
+        self,
+        queue: ops.CatalogQueue,
+        links: dict[str, Any],
+        partitions: int,
+        ties: ops.QueueTies | None,
+    ) -> None:
+        name = self._selection.target_name(queue["name"])
         known = self.rows[name]["queue"]
-        if known["config"] != config or len(known["partitions"]) < len(queue["groups"]):
-            request = ops.UPDATE_STANDBY(id=known["id"], run=self._run, config=config)
-            self.rows[name] = (await self._target.call_unless_full(request))["standby"]
+        # An interrupted request may have begun to add more partitions.
+        partitions = max(partitions, known["config"].get("partitions", 1))
+        request = ops.UPDATE_STANDBY(
+            id=known["id"], run=self._run, config=_config(queue, links, partitions)
+        )
+        try:
+            reply = await self._target.call_unless_full(
+                ops.Call(request, ties=ties) if ties else request
+            )
+        except InvalidArgument as error:
+            if not older_nodes.lacks_field(error, "ties"):
+                raise
+            reply = await self._target.call_unless_full(request)
+        self.rows[name] = reply["standby"]
+
+    async def report(self, catalog: ops.Catalog) -> list[str]:
+        """Tell the target's nodes which selected queues have no standby, and which standbys are misplaced.
+
+        Returns the names of the misplaced ones.
+        """
+        chosen = self._selection.of(catalog)
+        followed = []
+        missing: dict[str, int] = {}
+        for queue in chosen:
+            row = self.row(queue)
+            if row and (row["source"], row["source_queue"]) == (catalog["cluster"], queue["id"]):
+                followed.append(row["queue"]["id"])
+            elif len(missing) < NAMES_MAX:
+                missing[self._selection.target_name(queue["name"])] = queue["id"]
+        split = []
+        if any(queue["family"] for queue in chosen):
+            own = set(followed)
+            split = [
+                row for row in self._placement_for(catalog).split() if row["queue"]["id"] in own
+            ]
+        await self._reporter.send(
+            {
+                "source": catalog["cluster"],
+                "followed": followed,
+                "missing": missing,
+                "split": [row["queue"]["id"] for row in split],
+            }
+        )
+        return [row["name"] for row in split if row["state"] in WAITING]
 
     async def delete_removed(
         self, catalog: ops.Catalog, dropped: list[ops.CatalogQueue]
@@ -266,7 +337,10 @@ def _was_deleted(catalog: ops.Catalog, row: ops.StandbyStatus) -> bool:
     return is_known and is_gone and number not in catalog["deleting"]
 
 
-def _config(queue: ops.CatalogQueue, links: dict[str, Any]) -> ops.StoredConfig:
+def _config(queue: ops.CatalogQueue, links: dict[str, Any], partitions: int) -> ops.StoredConfig:
+    """The configuration of a standby that has at most `partitions` yet, because it grows step by step."""
     # The links are the options that name another queue.
     own = {k: v for k, v in queue["config"].items() if k not in LINK_OPTIONS}
+    if partitions < own.get("partitions", 1):
+        own["partitions"] = partitions
     return cast("ops.StoredConfig", own | links)

@@ -183,7 +183,8 @@ class MirrorRun:
             await at_most(most, (self._guarded(q, self._claim(queues, catalog, q)) for q in some))
         self._followed = dict(sorted(self._followed.items()))
         for each in list(self._followed.values()):
-            await self._guarded(each.source, self._configure(queues, each, clocks))
+            await self._guarded(each.source, self._configure(queues, catalog, each, clocks))
+        self._progress.split = await queues.report(catalog)
         await self._each(lambda _, partition: partition.begin())
         for queue in chosen:
             self._measure(catalog, queue, queues.row(queue))
@@ -206,9 +207,14 @@ class MirrorRun:
         progress.missing_creator = None if has_creator else queue.get("creator") or None
 
     async def _configure(
-        self, queues: StandbyQueues, each: _FollowedQueue, clocks: dict[GroupId, int]
+        self,
+        queues: StandbyQueues,
+        catalog: ops.Catalog,
+        each: _FollowedQueue,
+        clocks: dict[GroupId, int],
     ) -> None:
-        self._progress.queues[each.source["name"]].warning = await queues.configure(each.source)
+        warning = await queues.configure(catalog, each.source)
+        self._progress.queues[each.source["name"]].warning = warning
         each.row = queues.rows[each.row["name"]]
         for number, group in enumerate(each.source["groups"]):
             if number == len(each.partitions):

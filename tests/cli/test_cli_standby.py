@@ -16,6 +16,7 @@ from string import Template
 import pytest
 
 from raftq import Client
+from raftq.client.administration.standbys import Promotion
 from raftq.launcher.processes import Processes
 
 PAGES = Path(__file__).parents[2] / "docs/operating"
@@ -167,6 +168,21 @@ def test_the_runbook(tmp_path, run, objects):
     asyncio.run(main())
 
 
+def pretend_promotion(monkeypatch, rows, *, missing=(), is_forced=False):
+    promotion = Promotion(rows, list(missing), split=[], is_forced=is_forced, is_secured=False)
+    monkeypatch.setattr("raftq.cli.queues.standby.with_client", lambda *_: promotion)
+
+
+@pytest.mark.parametrize("is_forced", [False, True])
+def test_promote_names_the_queues_without_a_standby(run, monkeypatch, is_forced):
+    row = {"name": "a", "state": "promoted", "source": "east", "generation": 9, "cut_at": 2}
+    rows = [row | {"ends": [0], "queue": {"config": {}}}]
+    pretend_promotion(monkeypatch, rows, missing=["mails"], is_forced=is_forced)
+    result = run("queue", "promote", "--all", "--json", "--url", "raftq://127.0.0.1:1")
+    assert (result.exit_code == 0, json.loads(result.stdout)["name"]) == (is_forced, "a")
+    assert "there is no copy of mails" in result.stderr
+
+
 @pytest.mark.parametrize(
     ("source", "cut_at", "warns"), [("east", 1, True), ("east", 2, False), ("north", 1, False)]
 )
@@ -177,10 +193,13 @@ def test_promote_warns_of_copies_of_different_moments(run, monkeypatch, source, 
         {"name": "empty", "source": "east", "generation": 0, "cut_at": 0, "ends": []},
     ]
     rows = [row | {"state": "promoted", "queue": {"config": {}}} for row in rows]
-    monkeypatch.setattr("raftq.cli.queues.standby.with_client", lambda *_: rows)
+    pretend_promotion(monkeypatch, rows)
     result = run("queue", "promote", "--all", "--url", "raftq://127.0.0.1:1")
     assert result.exit_code == 0
-    assert ("the copies of b are older" in result.stderr, bool(result.stderr)) == (warns, warns)
+    assert ("the copies of b are older" in result.stderr, "older" in result.stderr) == (
+        warns,
+        warns,
+    )
 
 
 def test_promote_prints_the_others_if_a_queue_has_no_copy(run, monkeypatch):
@@ -189,9 +208,9 @@ def test_promote_prints_the_others_if_a_queue_has_no_copy(run, monkeypatch):
         {"name": "old", "state": "promoted", "generation": 9, "cut_at": 2, "ends": [7]},
     ]
     rows = [row | {"source": "east", "queue": {"config": {}}} for row in rows]
-    monkeypatch.setattr("raftq.cli.queues.standby.with_client", lambda *_: rows)
+    pretend_promotion(monkeypatch, rows)
     result = run("queue", "promote", "--all", "--json", "--url", "raftq://127.0.0.1:1")
-    printed, error = json.loads(result.stdout), json.loads(result.stderr)
+    printed, error = json.loads(result.stdout), json.loads(result.stderr.splitlines()[-1])
     assert (result.exit_code, printed["name"], printed["next_offsets"]) == (1, "old", [7])
     assert (error["error"], error["outcome"]) == ("InvalidArgument", "partial")
     assert "no complete copy of new" in error["message"]

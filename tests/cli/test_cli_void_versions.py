@@ -1,4 +1,4 @@
-"""A promotion and a restore of a log say that earlier versions are void."""
+"""A promotion and a restore warn of stored positions, and for a log say that earlier versions are void."""
 
 import json
 
@@ -18,14 +18,17 @@ def sites(tmp_path_factory):
 
 
 def check(run, command_for):
-    """Only the commands for the log warn."""
+    """Only the commands for the log warn of versions."""
     for queue, is_void in ("orders", True), ("jobs", False):
         text, in_json = run(*command_for(queue, "text")), run(*command_for(queue, "json"), "--json")
         for result in text, in_json:
             assert result.exit_code == 0, result.stderr
+            assert "positions (partition and offset)" in result.stderr
             assert ("versions and offsets handed out before" in result.stderr) == is_void
         assert json.loads(in_json.stdout)["versions_void"] is is_void
-        assert not is_void or "are void" in json.loads(in_json.stderr.splitlines()[-1])["warning"]
+        warning = json.loads(in_json.stderr.splitlines()[-1])["warning"]
+        assert json.loads(in_json.stdout)["positions_warning"] == warning
+        assert ("are void" in warning) == is_void
 
 
 def test_a_promotion(sites, run):

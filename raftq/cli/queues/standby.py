@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from raftq.backup.next_steps import NextStep, after_promotion
+from raftq.backup.next_steps import after_promotion
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.next_steps import print_next_steps, step_maps
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
@@ -24,13 +24,13 @@ from raftq.cli.framework.output import (
 )
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
-from raftq.cli.framework.void_versions import hands_out_versions, warn_of_void_versions
 from raftq.client.administration import standbys
 from raftq.client.client import AsyncClient
 from raftq.env.signals import stop_on_signal
 from raftq.errors import InvalidArgument
 from raftq.federation.receiving import race
 from raftq.limits import SECOND
+from raftq.text.going_back import hands_out_versions
 from raftq.text.plurals import abridged, counted
 
 if TYPE_CHECKING:
@@ -59,7 +59,8 @@ def promote(
 
     It needs neither the primary nor the mirror, and no mirror can change the queues afterwards.
     Promote queues that belong together in one command: they are then copies of one cut.
-    Versions and offsets that came from the primary are invalid, because later offsets are used again.
+    Versions, offsets and stored positions from the primary are invalid, because later offsets are used again.
+    It names the queues that have no copy, and then exits with 1 unless you give --force.
     Scheduled messages keep their times. It ends with the next steps, such as the next backup.
 
     ```
@@ -70,49 +71,31 @@ def promote(
     if bool(names) == everything:
         raise typer.BadParameter("give the names of queues, or --all")
 
-    is_secured = False
-
-    async def work(client: AsyncClient) -> "list[StandbyStatus]":
-        nonlocal is_secured
+    async def work(client: AsyncClient) -> standbys.Promotion:
         router = client._router  # noqa: SLF001 - `cluster.promote` returns all queues or none.
-        chosen = await standbys.promote(router, client.timeout, names or ["*"], force=force)
-        is_secured = (await client.whoami()).name is not None
-        return chosen
+        return await standbys.promote(router, client.timeout, names or ["*"], force=force)
 
-    rows = sorted(with_client(servers, work), key=lambda row: row["name"])
-    if promoted := [row for row in rows if row["state"] == "promoted"]:
-        if is_secured:
-            _warn_of_missing_creators(promoted, as_json=as_json)
-        steps = after_promotion(is_secured=is_secured)
-        _print_promoted(promoted, steps, servers.url, as_json=as_json)
+    promotion = with_client(servers, work)
+    if promotion.promoted:
+        _print_promoted(promotion, servers.url, as_json=as_json)
     try:
-        standbys.check_promoted(rows)
+        promotion.check()
     except InvalidArgument as error:
-        print_failure(error, as_json=as_json, is_partial=bool(promoted))
+        print_failure(error, as_json=as_json, is_partial=bool(promotion.promoted))
         raise typer.Exit(1) from None
 
 
-def _warn_of_missing_creators(rows: "list[StandbyStatus]", *, as_json: bool) -> None:
-    if names := [row["name"] for row in rows if "creator" not in row["queue"]]:
-        print_warning(
-            "these queues have no creator, so no user's quota `stored_bytes` limits them: "
-            f"{abridged(names, _NAMES_SHOWN)}; limit one with `raftq queue update NAME --max-bytes SIZE`",
-            as_json=as_json,
-        )
-
-
-def _print_promoted(
-    rows: "list[StandbyStatus]", steps: list[NextStep], url: str, *, as_json: bool
-) -> None:
+def _print_promoted(promotion: standbys.Promotion, url: str, *, as_json: bool) -> None:
+    rows = sorted(promotion.promoted, key=lambda row: row["name"])
+    steps = after_promotion(is_secured=promotion.is_secured)
     # A copy has all that was confirmed before `cut_at`. `generation` numbers its complete updates.
     times = [iso(row["cut_at"] / SECOND) if row["generation"] else None for row in rows]
     if note := _older_copies_note(rows):
         print_note(note)
-    # Writers may keep key versions or offsets for conditional appends, and those numbers are used again.
-    voided = {row["name"] for row in rows if hands_out_versions(row["queue"]["config"])}
-    if voided:
-        warn_of_void_versions("promotion", as_json=as_json)
+    for warning in promotion.warnings():
+        print_warning(warning, as_json=as_json)
     if as_json:
+        positions_warning = promotion.positions_warning
         for row, time in zip(rows, times, strict=True):
             print_json(
                 {
@@ -120,7 +103,8 @@ def _print_promoted(
                     "promoted": True,
                     "as_of": time,
                     "next_offsets": row["ends"],
-                    "versions_void": row["name"] in voided,
+                    "versions_void": hands_out_versions(row["queue"]["config"]),
+                    "positions_warning": positions_warning,
                     "creator": row["queue"].get("creator"),
                     "next_steps": step_maps(steps, url),
                 }
@@ -213,6 +197,11 @@ def _notes(progress: "StandbyProgress", patterns: str) -> list[str]:
         for name, each in progress.queues.items()
         if each.warning
     ]
+    notes += [
+        f"the standby of {name} is not in the groups of the queues that share its transactions; "
+        "delete it there, and the mirror copies it into those"
+        for name in progress.split
+    ]
     notes += _creator_notes(progress)
     if progress.error:
         notes.append(f"retrying: {progress.error}")
@@ -247,6 +236,7 @@ def _as_map(progress: "StandbyProgress", patterns: str) -> dict[str, Any]:
         "lag_seconds": progress.largest_lag_seconds(),
         "copied_bytes": progress.copied_bytes,
         "error": progress.error,
+        "split": progress.split,
         "queues": queues,
         "orphans": progress.orphans,
     }

@@ -7,6 +7,7 @@ Nearly all methods need the admin permission.
 """
 
 import asyncio
+import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypedDict
 
@@ -42,6 +43,8 @@ from raftq.wire.operations import (
     RebalancePlan,
     StandbyStatus,
 )
+
+_log = logging.getLogger("raftq.client")
 
 POLL_SECONDS: Final = 0.2
 _DIAL_SECONDS: Final = 2.0
@@ -194,21 +197,26 @@ class ClusterAdmin:
     ) -> list[StandbyStatus]:
         """Put standby queues and their dead-letter queues into service. It is safe to repeat.
 
+        New messages reuse the offsets of lost ones, so a stored position can name another message. That and
+        other warnings go to the logger `raftq.client`.
+
         Args:
             queues: Names, or patterns such as "orders.*".
-            force: Open a queue empty if it has no complete copy.
+            force: Open a queue empty if it has no complete copy, and go on without one that has no standby.
 
         Raises:
             InvalidArgument: A named queue is no standby, and nothing has changed; or some queues have
-                no complete copy, and only the others were promoted.
+                no complete copy or no standby, and only the others were promoted.
             QueueNotFound: Nothing matches.
             UnsupportedVersion: The cluster is below feature level 3.
         """
         patterns = [queues] if isinstance(queues, str) else queues
-        rows = await standbys.promote(self._router, self._seconds, patterns, force=force)
-        with after_effect(has_effect=any(each["state"] == "promoted" for each in rows)):
-            standbys.check_promoted(rows)
-        return rows
+        promotion = await standbys.promote(self._router, self._seconds, patterns, force=force)
+        for warning in promotion.warnings():
+            _log.warning("%s", warning)
+        with after_effect(has_effect=bool(promotion.promoted)):
+            promotion.check()
+        return promotion.rows
 
     async def drain(self, name: str, *, cancel: bool = False, dry_run: bool = False) -> NodePlan:
         """Move all replicas off a node.

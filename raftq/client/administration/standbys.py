@@ -5,6 +5,7 @@ A standby is a copy of a queue from another cluster. Promoting it puts it into s
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from raftq import levels
@@ -13,11 +14,74 @@ from raftq.client.ports import SECOND_US
 from raftq.client.results import Listing
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, ProtocolError, Timeout
+from raftq.ids import QueueId
 from raftq.partial_effects import after_effect
+from raftq.text import going_back
 from raftq.text.plurals import counted
 from raftq.wire import operations as ops
 
 _POLL_SECONDS: Final = 0.05
+
+
+@dataclass(frozen=True)
+class Promotion:
+    """What a promotion did, and what it could not do."""
+
+    rows: list[ops.StandbyStatus]
+    """All the chosen queues, including those that have no complete copy and stay standbys."""
+    missing: list[str]
+    """The primary's matching queues for which the mirror could create no standby."""
+    split: list[str]
+    """The promoted queues that are not in the groups of those that share their transactions."""
+    is_forced: bool
+    is_secured: bool
+
+    @property
+    def promoted(self) -> list[ops.StandbyStatus]:
+        return [each for each in self.rows if each["state"] == "promoted"]
+
+    @property
+    def positions_warning(self) -> str:
+        configs = (each["queue"]["config"] for each in self.promoted)
+        are_versions_void = any(map(going_back.hands_out_versions, configs))
+        return going_back.reused_offsets("promotion", are_versions_void=are_versions_void)
+
+    def warnings(self) -> list[str]:
+        """What the operator must know about the promoted queues."""
+        if not self.promoted:
+            return []
+        warnings = [going_back.split_from_its_transactions(name) for name in self.split]
+        names = sorted(each["name"] for each in self.promoted if "creator" not in each["queue"])
+        if names and self.is_secured:
+            text = going_back.without_creator(
+                "these queues have no creator", names, counted_against="nobody"
+            )
+            warnings.append(f"{text}; limit one with `raftq queue update NAME --max-bytes SIZE`")
+        if self.missing and self.is_forced:
+            warnings.append(self._missing_text())
+        return [*warnings, self.positions_warning]
+
+    def check(self) -> None:
+        """Check that no queue is left a standby or, unless forced, is missing. Raises: InvalidArgument."""
+        problems = []
+        if left := sorted(each["name"] for each in self.rows if each["state"] != "promoted"):
+            problems.append(
+                f"there is no complete copy of {', '.join(left)}: let the mirror finish, or promote "
+                "them empty with force"
+            )
+        if self.missing and not self.is_forced:
+            problems.append(f"{self._missing_text()}; go on without them with force")
+        if problems:
+            total = counted(len(self.rows) + len(self.missing), "queue")
+            raise InvalidArgument(
+                f"promoted {len(self.promoted)} of {total}; {'; '.join(problems)}"
+            )
+
+    def _missing_text(self) -> str:
+        return (
+            f"there is no copy of {', '.join(self.missing)}: the mirror could create no standby, so a "
+            "queue of that name here lacks the primary's messages"
+        )
 
 
 async def _call(router: Router, request: ops.Call[ops.Reply], seconds: float) -> ops.Reply:
@@ -44,14 +108,25 @@ async def list_standbys(
 
 async def promote(
     router: Router, seconds: float, patterns: Sequence[str], *, force: bool
-) -> list[ops.StandbyStatus]:
-    """Promote the matching queues, and wait until they are in service.
-
-    Returns all the chosen queues, including those that have no complete copy and stay standbys.
-    """
-    clock = router.outside.clock
+) -> Promotion:
+    """Promote the matching queues, and wait until they are in service."""
+    user = await router.call(ops.WHOAMI(), seconds)
     request = ops.PROMOTE_QUEUES(patterns=",".join(patterns), force=force)
-    numbers = set((await _call(router, request, seconds))["queues"])
+    reply = await _call(router, request, seconds)
+    rows = await _opened(router, seconds, set(reply["queues"]))
+    split = set(reply.get("split", ()))
+    return Promotion(
+        rows=rows,
+        missing=reply.get("missing", []),
+        split=[each["name"] for each in rows if each["queue"]["id"] in split],
+        is_forced=force,
+        is_secured=user["name"] is not None,
+    )
+
+
+async def _opened(router: Router, seconds: float, numbers: set[QueueId]) -> list[ops.StandbyStatus]:
+    """Return the standbys with these ids, once none is being promoted any more. Raises: Timeout."""
+    clock = router.outside.clock
     deadline = clock.monotonic() + seconds * SECOND_US
     while True:
         with after_effect():
@@ -65,12 +140,3 @@ async def promote(
                 "`raftq cluster status`"
             )
         await asyncio.sleep(_POLL_SECONDS)
-
-
-def check_promoted(rows: list[ops.StandbyStatus]) -> None:
-    """Check that `promote` has left no queue a standby. Raises: InvalidArgument."""
-    if left := [each["name"] for each in rows if each["state"] != "promoted"]:
-        raise InvalidArgument(
-            f"promoted {len(rows) - len(left)} of {counted(len(rows), 'queue')}; there is no complete copy of "
-            f"{', '.join(left)}: let the mirror finish, or promote them empty with force"
-        )

@@ -39,7 +39,7 @@ from raftq.errors import (
     Throttled,
 )
 from raftq.ids import GroupId, QueueId
-from raftq.task_groups import cancel_all, start_task
+from raftq.task_groups import cancel_all, start_task, together
 from raftq.wire import operations as ops
 from raftq.wire.control import check_queue_name
 from raftq.wire.errors import Moved, NotLeader, WireError
@@ -415,6 +415,17 @@ class Router(ConnectionPool):
             return reply
 
         return await self.with_retries(attempt, seconds, group=group, no_retry=no_retry)
+
+    async def tell_all(self, request: ops.Call[ops.Reply], seconds: float) -> None:
+        """Send a request once to every node, and pass over those that fail or take longer than `seconds`."""
+
+        async def tell(address: Address) -> None:
+            with suppress(RaftqError, NotLeader, Moved):
+                await self._control(await self.to_address(address, seconds), request, seconds)
+
+        await self._fetch_metadata(None)
+        addresses = dict.fromkeys([*self.node_addresses(), *self._servers.addresses])
+        await together(map(tell, addresses))
 
     async def _ask_others(
         self, asked: Connection, request: ops.Call[ops.Reply], seconds: float

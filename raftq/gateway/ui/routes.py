@@ -97,7 +97,7 @@ _DONE: Final = {
     "unchanged": "Nothing was edited.",
     "paused": "The queue was paused.",
     "resumed": "The queue was resumed.",
-    "promoted": "The queue was promoted. Versions and offsets that the primary handed out are void.",
+    "promoted": "The queue was promoted. Versions and offsets that the primary handed out are void, and so are stored positions.",
     "deleted": "The queue was deleted.",
     "cancelled": "The message was cancelled.",
     "not_cancelled": "The message was not cancelled: a subscription has it in flight, or has finished it.",

@@ -31,6 +31,7 @@ _OF_NODE: Final = frozenset(
         "replicas",
         "replicas.former",
         "rival",
+        "standby-reports",
     )
 )
 _OF_GROUP: Final = frozenset((AMNESIAC, HORIZON, MANIFEST, MEMBERS))

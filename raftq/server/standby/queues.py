@@ -5,7 +5,7 @@ mirror's fencing token. `generation` numbers the checkpoints that it has committ
 primary was in the state of the last one.
 """
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, UnsetType, ValidationError, convert
 
 from raftq import levels
 from raftq.errors import InvalidArgument, QueueExists, QueueNotFound
@@ -40,6 +40,7 @@ def _status(call: ServerCall, number: QueueId) -> ops.StandbyStatus:
         state = "promoted" if move is None or move.is_finished else "promoting"
     elif row.generation:
         state, lag = "standby", max(call.context.environment.clock.wall() - row.cut_at, 0)
+    use = call.metadata.transaction_use.get(number)
     return {
         "name": queue.name,
         "queue": queue_map(queue),
@@ -51,6 +52,8 @@ def _status(call: ServerCall, number: QueueId) -> ops.StandbyStatus:
         "cut_at": row.cut_at,
         "lag_us": lag,
         "ends": list(row.ends),  # Each partition's next offset at that checkpoint.
+        "family": use.family if use else 0,
+        "reach": use.reach if use else 0,
     }
 
 
@@ -114,10 +117,31 @@ async def _claim(call: ServerCall, fields: ops.OfRun) -> ops.OneStandby:
 async def _update(call: ServerCall, fields: ops.UpdateStandby) -> ops.OneStandby:
     _, queue = _find(call.metadata, fields["id"])
     old, new = old_and_new_config(queue, fields["config"])
-    kind = commands.UpdateQueue if new.partitions == old.partitions else commands.GrowQueue
     user = _forwarding_user(call.request, new)
-    change = kind(queue.name, new.to_map(), queue.version, forwarding_user=user)
-    return await _change_standby(call, commands.ChangeStandby(queue.queue, fields["run"], change))
+    ties = ties_of(call.request, fields.get("ties"))
+    change: commands.UpdateQueue | commands.GrowQueue
+    if new.partitions == old.partitions:
+        change = commands.UpdateQueue(queue.name, new.to_map(), queue.version, forwarding_user=user)
+    else:
+        avoid = _all_but(call.metadata, ties.groups[-1]) if ties and ties.groups else UNSET
+        change = commands.GrowQueue(
+            queue.name, new.to_map(), queue.version, avoid=avoid, forwarding_user=user
+        )
+    await _change_standby(call, commands.ChangeStandby(queue.queue, fields["run"], change))
+    if ties and ties.reach:
+        used_with = (
+            QueueId(ties.used_with) if ties.used_with in call.metadata.standbys else queue.queue
+        )
+        await call.change(commands.RecordTransaction((queue.queue, used_with), ties.reach))
+    return {"standby": _status(call, queue.queue)}
+
+
+def _all_but(metadata: MetadataMachine, wanted: int) -> commands.AvoidList | UnsetType:
+    """The groups to avoid so that new partitions go to `wanted`, if that group takes any."""
+    shared = [each.group for each in metadata.groups() if each.is_on_ring]
+    if wanted not in shared:
+        return UNSET
+    return commands.AvoidList(groups=tuple(each for each in shared if each != wanted))
 
 
 @serves(ops.DELETE_STANDBY)
@@ -140,6 +164,16 @@ async def _commit(call: ServerCall, fields: ops.CommitStandbys) -> ops.Empty:
     return {}
 
 
+@serves(ops.REPORT_STANDBYS)
+async def _report(call: ServerCall, fields: ops.ReportStandbys) -> ops.Empty:
+    try:
+        report = convert(fields["report"], ops.StandbyReport)
+    except ValidationError as error:
+        raise InvalidArgument(f"the report is malformed: {error}") from error
+    call.context.standby_reports.replace(call.metadata, report)
+    return {}
+
+
 @serves(ops.PROMOTE_QUEUES)
 async def _promote(call: ServerCall, fields: ops.PromoteQueues) -> ops.Promoted:
     metadata, force = call.metadata, fields["force"]
@@ -147,7 +181,13 @@ async def _promote(call: ServerCall, fields: ops.PromoteQueues) -> ops.Promoted:
     ready = tuple(each for each in chosen if force or metadata.standbys[each].generation)
     now = max(call.context.environment.clock.wall(), 1)
     await call.change(commands.PromoteStandbys(ready, now, force))
-    return {"queues": chosen}
+    reports = call.context.standby_reports
+    missing = reports.missing_beside(metadata, chosen)
+    return {
+        "queues": chosen,
+        "missing": [name for name in missing if ops.matches(fields["patterns"], name)],
+        "split": reports.split_among(chosen),
+    }
 
 
 def _forwarding_user(request: Request, config: QueueConfig) -> int | UnsetType:

@@ -44,6 +44,8 @@ class StandbyStatus(TypedDict):
 
     The copy is the queue `source_queue` of the cluster `source` with all that was confirmed before
     `cut_at`, `lag_us` ago. Its partitions have the next offsets `ends`. A promoted queue has no `lag_us`.
+
+    Queues that transactions use together have one `family`, and a `reach` as in `QueueTies`; others have 0.
     """
 
     name: str
@@ -56,6 +58,8 @@ class StandbyStatus(TypedDict):
     cut_at: int
     lag_us: int | None
     ends: list[int]
+    family: NotRequired[int]
+    reach: NotRequired[int]
 
 
 class GetStandbys(TypedDict):
@@ -106,6 +110,7 @@ is, until it is promoted or deleted."""
 
 class UpdateStandby(OfRun):
     config: Annotated[StoredConfig, Field("map")]
+    ties: NotRequired[Annotated[QueueTies, Field("map")] | None]
 
 
 UPDATE_STANDBY = Operation(
@@ -117,7 +122,8 @@ UPDATE_STANDBY = Operation(
     needs=levels.STANDBYS,
     linearizable=True,
 )
-"""Replaces the stored configuration, and adds partitions if it has more."""
+"""Replaces the stored configuration, and adds partitions if it has more. With `ties`, they all go to the last of
+its `groups` unless that is 0, and its use in transactions is recorded."""
 
 DELETE_STANDBY = Operation("delete_standby", OfRun, Empty, "admin", "metadata leader")
 """Deletes a standby queue with its messages."""
@@ -137,12 +143,34 @@ COMMIT_STANDBYS = Operation(
 partitions' next offsets by queue id, in decimal. `cut_at` is a time of this cluster."""
 
 
+class StandbyReport(TypedDict):
+    source: str
+    followed: list[QueueId]
+    missing: dict[str, int]
+    split: list[QueueId]
+
+
+class ReportStandbys(TypedDict):
+    report: Annotated[StandbyReport, Field("map")]
+
+
+REPORT_STANDBYS = Operation("report_standbys", ReportStandbys, Empty, "admin", audit="first read")
+"""Tells this node what the mirror of the standbys `followed` has found, in place of any earlier report on one of
+them. `missing` has the ids of the queues of `source` that have no standby, by the names that those would have.
+`split` has the standbys that are not in the groups of the queues that share their transactions."""
+
+
 class PromoteQueues(TypedDict):
     patterns: Annotated[str, Field(low=1, high=1 << 16)]
     force: bool
 
 
-Promoted = TypedDict("Promoted", {"queues": list[QueueId]})
+class Promoted(TypedDict):
+    queues: list[QueueId]
+    missing: NotRequired[list[str]]
+    split: NotRequired[list[QueueId]]
+
+
 PROMOTE_QUEUES = Operation(
     "promote_queues",
     PromoteQueues,
@@ -153,7 +181,8 @@ PROMOTE_QUEUES = Operation(
     linearizable=True,
 )
 """Promotes the standby queues that match the comma-separated patterns, and their dead-letter queues, in one
-step. It returns them all, but without `force` it leaves those that are still "copying" as they are."""
+step. It returns them all, but without `force` it leaves those that are still "copying" as they are.
+`missing` and `split` are the matching queues of `report_standbys`."""
 
 
 class FollowPartition(InMove):
