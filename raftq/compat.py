@@ -15,6 +15,7 @@ MOVED: Final = {
     "raftq.archive.version_1": "raftq.archive.compat",
     "raftq.bench.processes": "raftq.launcher.processes",
     "raftq.calls.mending": "raftq.calls.job_actions",
+    "raftq.cli.framework.void_versions": "raftq.text.going_back",
     "raftq.client.acks": "raftq.client.consuming.acks",
     "raftq.client.admin": "raftq.client.administration.queues",
     "raftq.client.answers": "raftq.client.results",
