@@ -123,6 +123,37 @@ def test_queues_that_the_primary_has_moved_together_are_named(sites, caplog):
     assert "queue 'invoices' could not be placed with" in caplog.text
 
 
+def test_a_split_standby_is_copied_into_the_right_group_once_deleted(sites):
+    async def scenario(east, west):
+        for name in "orders", "invoices":
+            await east.create_queue(name)
+        await sync(east, west)
+        await move(east, "invoices", group=(await groups_of(east, "orders"))[0])
+        await transact(east, "orders", "invoices")
+        await west.delete_queue("invoices", force=True)
+        assert (await sync(east, west)).split == []
+        await west.cluster.promote("*")
+        await transact(west, "orders", "invoices")
+
+    sites.run(scenario)
+
+
+def test_dedicated_and_colocated_queues_keep_their_placement(sites):
+    names = ["own", "beside", "growing", "plain"]
+
+    async def scenario(east, west):
+        await east.create_queue("own", dedicated=True, partitions=2)
+        await east.create_queue("beside", colocate_with="own", partitions=2)
+        await east.create_queue("growing", dedicated=True)
+        await east.create_queue("plain", partitions=3)
+        await sync(east, west)
+        await east.update_queue("growing", partitions=3)
+        await by_promotion(east, west)
+        assert await shared_groups(west, names) == await shared_groups(east, names)
+
+    sites.run(scenario)
+
+
 def test_a_promotion_warns_python_callers_of_stored_positions(sites, caplog):
     async def scenario(east, west):
         await east.create_queue("jobs")
@@ -166,6 +197,35 @@ def test_a_queue_without_a_standby_is_named_after_all_else_has_failed(nodes):
         assert lacking(sites.west) == [["mails"]] * nodes
         sites.run(promote, sites.west)
         assert lacking(sites.west) == [[]] * nodes
+
+
+def test_a_dead_letter_queue_without_a_standby_is_named(sites):
+    async def scenario(east, west):
+        for client in east, west:
+            await client.create_queue("failed")
+        await east.create_queue("orders", dead_letter_queue="failed")
+        async with following(east, west, "orders") as mirror:
+            await mirror.caught_up()
+        with pytest.raises(InvalidArgument, match="no copy of failed"):
+            await west.cluster.promote("orders")
+
+    sites.run(scenario)
+
+
+def test_a_node_that_was_down_is_told_later():
+    async def scenario(east, west):
+        for name in "orders", "mails":
+            await east.create_queue(name)
+        await west.create_queue("mails")
+
+    with Sites(nodes=3) as sites:
+        sites.run(scenario)
+        sites.west.kill("w3")
+        sites.start_mirror()
+        sites.east.until(lambda: lacking(sites.west) == [["mails"]] * 2, 30)
+        sites.west.start("w3")
+        sites.east.until(lambda: lacking(sites.west) == [["mails"]] * 3, 30)
+        sites.machine.kill()
 
 
 def test_a_queue_beyond_the_standbys_limit_is_named(sites, monkeypatch):

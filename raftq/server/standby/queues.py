@@ -182,10 +182,16 @@ async def _promote(call: ServerCall, fields: ops.PromoteQueues) -> ops.Promoted:
     now = max(call.context.environment.clock.wall(), 1)
     await call.change(commands.PromoteStandbys(ready, now, force))
     reports = call.context.standby_reports
-    missing = reports.missing_beside(metadata, chosen)
+    queues = filter(None, map(metadata.queue_by_id, chosen))
+    dead_letter_queues = {each.config.get("dead_letter_queue") for each in queues}
+    missing = [
+        name
+        for name in reports.missing_beside(metadata, chosen)
+        if name in dead_letter_queues or ops.matches(fields["patterns"], name)
+    ]
     return {
         "queues": chosen,
-        "missing": [name for name in missing if ops.matches(fields["patterns"], name)],
+        "missing": missing,
         "split": reports.split_among(chosen),
     }
 
