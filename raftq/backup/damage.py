@@ -12,13 +12,16 @@ from typing import Final
 from raftq.backup.credentials import Passphrases, SavedUsers, read_users
 from raftq.backup.manifest import Manifest, SavedPiece, SavedQueue
 from raftq.backup.repository import BackupRepository
-from raftq.errors import Corrupted, UnsupportedVersion
+from raftq.errors import AccessDenied, Corrupted, InvalidArgument, UnsupportedVersion
 from raftq.queue_options import SubscriptionSpec
 from raftq.text.plurals import abridged, counted
 
 _LISTED_RANGES: Final = 10
 """For each partition. The JSON output has all."""
 _LISTED_FILES: Final = 3
+
+REFUSALS: Final = (PermissionError, IsADirectoryError, AccessDenied, InvalidArgument)
+"""How a working store refuses one file, such as an archived one. It stops only a restore that needs the file."""
 
 
 @dataclass(frozen=True)
@@ -168,19 +171,27 @@ class DamageReport:
     def read_users(self, passphrase: Passphrases, *, needs_users: bool) -> SavedUsers:
         """Read the users as `credentials.read_users` does, or return none if their file is damaged."""
         manifest = self._manifest
+        is_needed = needs_users and manifest.credentials in ("plain", "encrypted")
         try:
             return read_users(
                 self._repository, manifest, passphrase, needs_users=needs_users, corrects=True
             )
         except Corrupted as error:
-            if needs_users and manifest.credentials in ("plain", "encrypted"):
+            if is_needed:
                 self._losses.lost_users = True
                 self._costly[manifest.users] = str(error)
             else:
-                self._warnings.append(
-                    f"{error}; it has the users and quotas, so any quotas of the queues are not restored"
-                )
-            return SavedUsers(users={}, queue_quotas={})
+                self._warn_of_quotas(error)
+        except REFUSALS as error:
+            if is_needed:
+                raise
+            self._warn_of_quotas(error)
+        return SavedUsers(users={}, queue_quotas={})
+
+    def _warn_of_quotas(self, error: Exception) -> None:
+        self._warnings.append(
+            f"the file of the users and quotas cannot be used, so any quotas of the queues are not restored: {error}"
+        )
 
     def add(self, damages: Sequence[PartitionDamage]) -> None:
         for each in damages:
@@ -191,7 +202,7 @@ class DamageReport:
                 self._queues[each.queue.name] = None
             else:
                 self._warnings.append(
-                    f"{where} has damage, but none in a message that is still needed: {_problems(each.files)}"
+                    f"{where} has damage, but none in a message that is still needed, so only readers may meet a gap: {_problems(each.files)}"
                 )
             if each.has_unverified_times and not each.is_state_lost:
                 self._warnings.append(

@@ -12,7 +12,7 @@ from typing import Final
 from raftq import levels
 from raftq.backup import verify
 from raftq.backup.cluster import Progress
-from raftq.backup.damage import PartitionDamage
+from raftq.backup.damage import REFUSALS, PartitionDamage
 from raftq.backup.manifest import SavedPartition, SavedPiece, SavedQueue
 from raftq.backup.repository import BackupRepository
 from raftq.backup.salvage import salvage
@@ -88,6 +88,8 @@ class _Survey:
         self._repository = repository
         self._kept = set(_worth_keeping(queues))
         self._subscriptions: dict[_Key, list[SubscriptionSpec]] = {}
+        self._refusals: dict[str, Exception] = {}
+        """Why the store does not hand out an object, by its name."""
         self.damage: dict[_Key, PartitionDamage] = {}
         self.found = SurveyedQueues()
 
@@ -105,6 +107,11 @@ class _Survey:
             damage.salvaged[piece.digest] = left.ranges
             if left.has_unverified_times:
                 damage.has_unverified_times = True
+        except REFUSALS as error:
+            damage = self._damage_of(queue, number)
+            damage.files[piece.digest] = f"objects/{piece.digest} cannot be read: {error}"
+            damage.salvaged[piece.digest] = []
+            self._refusals[piece.digest] = error
 
     def check_state(self, queue: SavedQueue, number: int) -> None:
         try:
@@ -120,6 +127,7 @@ class _Survey:
         damages = [self.damage[key] for key in keys if key in self.damage]
         for damage in damages:
             self._find_loss(damage)
+            self._raise_refusal(damage)
         others = [spec for key in keys for spec in self._subscriptions.get(key, ())]
         for damage in damages:
             damage.subscriptions = others
@@ -146,6 +154,17 @@ class _Survey:
             damage.lost = list(union(each for piece in saved.pieces for each in piece.ranges))
         if not damage.files:
             damage.files.update(dict.fromkeys(saved.state, "its manifest lacks messages"))
+
+    def _raise_refusal(self, damage: PartitionDamage) -> None:
+        """Raise the store's error for a needed piece that it has refused. Its messages are not lost."""
+        if damage.is_state_lost:
+            return
+        lost = union(damage.lost)
+        for piece in damage.queue.partitions[damage.number].pieces:
+            if piece.digest in self._refusals and any(
+                lost.overlaps(*each) for each in piece.ranges
+            ):
+                raise self._refusals[piece.digest]
 
     def _note(self, queue: SavedQueue, state: DetachedPartition) -> None:
         partition = state.partition

@@ -145,6 +145,23 @@ def test_a_file_of_finished_messages_does_not_stop_a_restore(damage, piece, monk
     assert "none in a message that is still needed" in result.warnings[0]
 
 
+def test_a_refused_file_stops_only_a_restore_that_needs_it(monkeypatch):
+    repository = backed_up(finished=10)
+    refused = {file_with(repository, body(0)), f"objects/{repository.manifest().users}"}
+    read = repository.store.read
+
+    def refusing(name):
+        if name in refused:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return read(name)
+
+    monkeypatch.setattr(repository.store, "read", refusing)
+    assert restored(repository)[1] == bodies(range(10, 30))
+    refused.add(file_with(repository, body(10)))
+    with pytest.raises(PermissionError):
+        restored(repository, accept_loss=True)
+
+
 def test_without_consent_the_error_lists_the_loss_and_only_true_remedies():
     repository = backed_up()
     first = repository.backups()[0]
@@ -226,6 +243,46 @@ def test_lost_dead_letters_and_deliveries_are_listed():
     result, received = restored(repository, redriven, accept_loss=True)
     assert result.lost == [LostOffsets("q", 0, 0, 2), LostOffsets("q", 0, 4, 6)]
     assert received == bodies(range(2, 4), range(6, 30))
+
+
+@pytest.mark.parametrize("has_state", [True, False])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"priorities": 3},
+        {"ordering": "timestamp"},
+        {"semantics": "sqs"},
+        {"retain": "log", "index_keys": True, "keep_last": 20},
+        {"max_in_flight": 100, "max_bytes": 100_000},
+    ],
+    ids=str,
+)
+def test_a_loss_in_any_kind_of_queue_outlasts_a_restart_of_three_nodes(options, has_state):
+    async def prepare(client):
+        later = {} if options.get("ordering") else {"delay": 20}
+        await client.send("q", body(30), key=b"c", **later)
+        await client.send("q", body(31), key=b"d", **later)
+
+    repository = backed_up(prepare=prepare, **options)
+    spoil(repository, 14)
+    spoil(repository, 30)
+    if not has_state:
+        repository.store.delete(state_file(repository))
+
+    async def work(client):
+        await restore(client, repository, repository.manifest(), accept_loss=True)
+        await client.send("q", body(32), key=b"a")
+
+    with World(seed=9) as world:
+        run(world, work)
+        for name in world.names:
+            world.kill(name)
+        for name in world.names:
+            world.start(name)
+        world.run(30)
+        received = run(world, lambda client: drain(client, "q"))
+    intact = bodies(range(14), range(16, 30), [31]) if has_state else []
+    assert sorted(received) == [*intact, body(32)]
 
 
 @pytest.mark.parametrize("seed", range(12))
