@@ -256,6 +256,15 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has no backup after two days. Run raftq backup create, and schedule it. A restored cluster needs a new destination."
 
+      # The backup after a failed `raftq backup verify` reports its marks to the metadata leader.
+      - alert: RaftqBackupDamaged
+        expr: sum by (job) (increase(raftq_backup_damaged_files_total[1d])) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Backups of {{ $labels.job }} have damaged files. Run raftq backup verify on the newest, and check the storage."
+
       - alert: RaftqQueueBacklogOld
         expr: |
           max by (job, queue, subscription) (raftq_queue_oldest_message_age_seconds{queue!~"__audit|__usage"}) > 900

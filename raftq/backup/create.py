@@ -32,12 +32,14 @@ from raftq.backup.saving import PartitionSaver
 from raftq.backup.transfers import Uploads
 from raftq.backup.unfinished import backups_of, restore_notes
 from raftq.client.client import AsyncClient
+from raftq.client.compat.older_nodes import lacks_field
 from raftq.client.results import require_complete
 from raftq.env.offload import offload
 from raftq.errors import (
     Busy,
     ClusterMismatch,
     Corrupted,
+    InvalidArgument,
     QueueNotFound,
     RaftqError,
     SessionExpired,
@@ -187,10 +189,25 @@ class _BackupRun:
     def _backup_lease(self, *, is_running: bool, cut_at: int = 0) -> ops.Call[ops.Empty]:
         return ops.BACKUP_LEASE(run=self._number, is_running=is_running, cut_at=cut_at)
 
-    async def under_backup_lease(self, lock: StoreLock, needs: Needs) -> Manifest:
+    async def _take_backup_lease(self) -> None:
+        """Take the lease, and tell the cluster of the damaged files before this backup repairs them."""
         # Long enough for the backup lease of a command that was killed to expire.
         wait_seconds = self._cluster.client.timeout + ops.BACKUP_LEASE_MICROS / SECOND
+        if damaged_files := len(self._uploads.repository.marked):
+            request = ops.BACKUP_LEASE(
+                run=self._number, is_running=True, cut_at=0, damaged_files=damaged_files
+            )
+            try:
+                await self._cluster.call(request, wait_seconds)
+            except InvalidArgument as error:
+                if not lacks_field(error, "damaged_files"):  # Nodes before 0.9.0 lack the metric.
+                    raise
+            else:
+                return
         await self._cluster.call(self._backup_lease(is_running=True), wait_seconds)
+
+    async def under_backup_lease(self, lock: StoreLock, needs: Needs) -> Manifest:
+        await self._take_backup_lease()
         locking, cut_at = asyncio.ensure_future(_keep_locked(lock)), 0
         try:
             with renewing(lambda: self._cluster.call(self._backup_lease(is_running=True))):

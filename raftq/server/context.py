@@ -82,6 +82,8 @@ class NodeContext:
     stopped: bool = False
     skip_notices: SkipNotices = field(default_factory=SkipNotices)
     """Workers' notices that they have set a hot key's backlog aside. A purge waits for those."""
+    damaged_backup_files: int = 0
+    """The sum of the damaged files that backups have reported to this process."""
     log_leases: LogLeases = field(init=False)
     """The claims with which audits and archivers keep the logs from being compacted."""
     buffers: BufferBudget = field(init=False)

@@ -42,5 +42,7 @@ def test_a_loss_is_listed_and_the_next_backup_reports_the_damage(tmp_path, run, 
             await asyncio.to_thread(commands, processes.url)
             received = await client.receive("json", max_messages=9, wait=30)
             assert [each.body for each in received] == [b"first", b"third"]
+            _, page = await processes.ask("n1", "/metrics")
+            assert b"\nraftq_backup_damaged_files_total 1.0\n" in page
 
     asyncio.run(main())

@@ -371,6 +371,19 @@ tests:
           - exp_labels: {severity: warning, job: raftq-gateway, instance: g1}
             exp_annotations: {summary: g1 cannot use its new TLS files. Its log says why. Correct them before it restarts.}
 
+  # A backup reports damaged files to one node.
+  - interval: 1m
+    input_series:
+      - {series: 'raftq_backup_damaged_files_total{job="raftq",instance="n1"}', values: 0x10 2x10}
+      - {series: 'raftq_backup_damaged_files_total{job="raftq",instance="n2"}', values: 0x20}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: RaftqBackupDamaged}
+      - eval_time: 20m
+        alertname: RaftqBackupDamaged
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftq}
+            exp_annotations: {summary: "Backups of raftq have damaged files. Run raftq backup verify on the newest, and check the storage."}
+
   # Backups: one cluster has never had one, one has a node that missed the last, and one has an old one and a new node.
   - interval: 1m
     input_series:

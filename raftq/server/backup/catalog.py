@@ -50,6 +50,8 @@ class BackupCatalog:
         self._context = context
         self._master_keys = master_keys
         self._history = HistoryReports(context)
+        self._reported_run = 0
+        """The last backup that has reported damage. Its request may be repeated."""
         self._versions: dict[bytes, bytearray] = {}
         """By digest, what is being read in pages. A large catalog may change faster than it is read."""
 
@@ -58,6 +60,9 @@ class BackupCatalog:
         now = max(self._context.environment.clock.wall(), 1)
         until = now + ops.BACKUP_LEASE_MICROS if fields["is_running"] else 0
         await call.change(commands.LeaseBackup(fields["run"], now, until, fields["cut_at"]))
+        if (damaged_files := fields.get("damaged_files")) and fields["run"] != self._reported_run:
+            self._reported_run = fields["run"]
+            self._context.damaged_backup_files += damaged_files
         return {}
 
     async def _page(

@@ -30,6 +30,7 @@ class LeaseBackup(TypedDict):
     run: Annotated[int, Field(low=1, high=1 << 62)]
     is_running: bool
     cut_at: Timestamp
+    damaged_files: NotRequired[Annotated[int, Field(low=0, high=1 << 32)]]
 
 
 BACKUP_LEASE = Operation(
@@ -42,7 +43,8 @@ BACKUP_LEASE = Operation(
     audit="first read",
 )
 """Keeps moves and other backups from starting for 30 seconds, or ends that. `run` is a random number.
-`cut_at` is the time of a backup that is now complete, or 0."""
+`cut_at` is the time of a backup that is now complete, or 0. `damaged_files` is how many marked files the run
+has found in its store, for a metric."""
 
 GetCatalog = TypedDict("GetCatalog", {"position": int, "digest": NotRequired[bytes | None]})
 
