@@ -51,6 +51,10 @@ class FoundRun(NamedTuple):
     lengths: Sequence[int]
 
 
+CoveredRanges = Callable[[int, int], Iterable[tuple[int, int]]]
+"""Returns the parts of [start, stop) that belong to some set of offsets."""
+
+
 class BatchRun(NamedTuple):
     """The batches of one arrival of a partition in one segment or patch."""
 
@@ -325,6 +329,18 @@ class BatchIndex:
     def stored_bytes(self, queue: QueueId, partition: Partition) -> int:
         """The size of the current arrival's batches."""
         return sum(run.size for run in self._current(queue, partition))
+
+    def bytes_among(self, queue: QueueId, partition: Partition, covered: CoveredRanges) -> int:
+        """The size of the batches that lie entirely within the `covered` ranges."""
+        total = 0
+        for run in self._current(queue, partition):
+            for start, stop in covered(run.bases[0], run.end(-1)):
+                first = bisect_left(run.bases, start)
+                after = bisect_left(run.bases, stop)
+                if first < after and run.end(after - 1) > stop:
+                    after -= 1
+                total += sum(run.lengths[first:after])
+        return total
 
     def begin_of_newest(self, queue: QueueId, partition: Partition, newest_bytes: int) -> Offset:
         """The first offset of the newest batches that fit in `newest_bytes`; 0 if all fit."""

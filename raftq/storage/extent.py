@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from raftq.errors import Corrupted
 from raftq.ids import Index, Micros, Offset, Partition, QueueId
+from raftq.storage.batch_index import CoveredRanges
 from raftq.storage.imported import PublishTimes
 from raftq.storage.index import FileLocation
 from raftq.storage.kept.lookup import KeptLookup
@@ -112,6 +113,11 @@ class LogLookup:
         """The first offset of the newest batches that fit in `newest_bytes`; 0 if all fit."""
         found = self._contents.batches.begin_of_newest(queue, partition, newest_bytes)
         return found or self._below.begin_of_newest(queue, partition, newest_bytes)
+
+    def bytes_among(self, queue: QueueId, partition: Partition, covered: CoveredRanges) -> int:
+        """The size of the batches, in the log and in kept files, that lie entirely within the `covered` ranges."""
+        in_log = self._contents.batches.bytes_among(queue, partition, covered)
+        return in_log + self._below.bytes_among(queue, partition, covered)
 
     def gaps(
         self, queue: QueueId, partition: Partition, start: int, stop: int

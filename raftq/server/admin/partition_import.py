@@ -63,7 +63,7 @@ class PartitionImport:
     async def _batches(self, call: ServerCall, fields: ops.ImportBatches) -> ops.ImportProgress:
         command = move_command(call, fields, is_source=False)
         if (transit := _transit(call, command)) is not None:
-            return await self.append(call, command, transit, fields)
+            return await self.append(call, command, transit, fields, self._check_room)
         await call.write(move.encode_move(command))
         return _progress(call, command)
 
@@ -73,8 +73,9 @@ class PartitionImport:
         command: move.Move,
         transit: TransitRecord,
         fields: ops.ImportBatches,
+        check_room: Callable[[Group, int], None],
     ) -> ops.ImportProgress:
-        """Take a fragment of a piece, for an import that has begun."""
+        """Take a fragment of a piece, for an import that has begun. `check_room` gets the size of a whole piece."""
         piece = self._assemble(call.group, fields)
         found = pieces.decode(piece, command.partition) if piece else []
         if not command.is_external and any(each.queue != command.queue for _, each in found):
@@ -84,7 +85,7 @@ class PartitionImport:
             return _progress(call, command)
         if transit.loaded_at:  # The decoding of the state has begun.
             raise InvalidArgument("the import has its state, and takes no more batches")
-        self._check_room(call.group, len(piece))
+        check_room(call.group, len(piece))
         # `arrival` counts the partition's imports here. `shift` is this group's log time less the source's.
         rest = pieces.as_commands(found, command.queue, transit.arrival, fields["shift"])
         after = pieces.follows(piece)  # The offset up to which earlier batches must be here.
@@ -94,25 +95,33 @@ class PartitionImport:
                 origin=found[-1][0].base_offset, stream=found[-1][1].checksum
             )
         header = move.encode_move(command._replace(action=move.BATCHES, position=after))
-        await call.write(header, rest=[tuple.__new__(Command, each) for each in rest])
+        commands = [tuple.__new__(Command, each) for each in rest]
+        # A standby's `check_room` may have admitted the piece to the reserve.
+        await call.write(header, rest=commands, reserve=transit.standby is not None)
         return _progress(call, command)
 
     def _check_room(self, group: Group, size: int) -> None:
         """Refuse with StorageFull if a node of the group is low on disk space, well before publishes would be."""
+        low = self._context.config.tuning.sizes.pressed_bytes
+        for name, free_bytes in self.free_bytes(group).items():
+            if free_bytes - size < low:
+                raise StorageFull(
+                    f"the move would leave the disk of node {name!r} with less than "
+                    f"{low // MIB} MiB; free some space, or choose another group"
+                )
+
+    def free_bytes(self, group: Group) -> dict[str, int]:
+        """The free disk space of this node, and what the group's other running nodes have last reported."""
         context = self._context
         if (now := context.now()) >= self._rows_until:
             self._rows_until = now + _ROWS_MICROS
             loads = {name: load_of(row.facts) for name, row in self._rows().items()}
             up = context.host.links.up()
             self._free_bytes = {name: load.free_bytes for name in up if (load := loads.get(name))}
-        self._free_bytes[context.config.name] = context.environment.disk.free_bytes()
-        low = context.config.tuning.sizes.pressed_bytes
-        for name in group.nodes.values():
-            if name in self._free_bytes and self._free_bytes[name] - size < low:
-                raise StorageFull(
-                    f"the move would leave the disk of node {name!r} with less than "
-                    f"{low // MIB} MiB; free some space, or choose another group"
-                )
+        names = [name for name in group.nodes.values() if name in self._free_bytes]
+        found = {name: self._free_bytes[name] for name in names}
+        found[context.config.name] = context.environment.disk.free_bytes()
+        return found
 
     def _assemble(self, group: Group, fields: ops.ImportBatches) -> bytes:
         """The piece if this fragment completes it, else nothing."""

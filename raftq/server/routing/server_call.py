@@ -208,9 +208,11 @@ class ServerCall:
         """Apply a command, even if the disk is full, and return its reply, which is a `kind`."""
         return _checked(await self.submit(header), kind)
 
-    async def write(self, header: bytes, body: Buffer = b"", rest: _Rest = ()) -> None:
-        """Like `propose`, for a command that stores data: a full disk refuses it with StorageFull."""
-        _checked(await self.submit(header, body, reserve=False, rest=rest), object)
+    async def write(
+        self, header: bytes, body: Buffer = b"", rest: _Rest = (), *, reserve: bool = False
+    ) -> None:
+        """Like `propose`, for a command that stores data. Without `reserve`, a full disk refuses it with StorageFull."""
+        _checked(await self.submit(header, body, reserve=reserve, rest=rest), object)
 
     async def change(self, command: Command | bytes, kind: type[_Reply] = object) -> _Reply:  # type: ignore[assignment]
         """Like `propose`, for the metadata. Only a command that changes it enters the log.

@@ -13,6 +13,7 @@ from raftq.errors import Busy, Corrupted, InvalidArgument, QueueNotFound, Replic
 from raftq.ids import Micros, Offset, Partition, QueueId
 from raftq.limits import KIB, SECOND
 from raftq.queue.commands import move
+from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.machine import QueueMachine
 from raftq.queue.moving import pieces
 from raftq.queue.moving.standby import run_has_ended
@@ -23,6 +24,7 @@ from raftq.server.admin.partition_import import PartitionImport, activate_for
 from raftq.server.context import NodeContext
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
+from raftq.server.standby.room import StandbyRoom, standby_full
 from raftq.wire import operations as ops
 
 _SAVED_AT_ONCE_BYTES: Final = 16 * KIB
@@ -37,6 +39,7 @@ class StandbyPartitions:
     def __init__(self, context: NodeContext, imports: PartitionImport) -> None:
         self._context = context
         self._imports = imports
+        self._room = StandbyRoom(context, imports.free_bytes)
         self._confirming: set[move.Move] = set()
         context.events.tick.listen(self._confirm_committed)
 
@@ -46,7 +49,7 @@ class StandbyPartitions:
         command = _run_command(call, fields)._replace(
             origin=fields["committed"], stream=fields["source_queue"]
         )
-        await call.write(move.encode_move(command))
+        await call.propose(move.encode_move(command))
         transit, standby = _standby(call, command)
         reply: ops.FollowedPartition = {
             "copied": transit.copied,  # The offset after the last copied batch.
@@ -63,9 +66,33 @@ class StandbyPartitions:
         return reply
 
     @serves(ops.STANDBY_BATCHES)
-    async def _batches(self, call: ServerCall, fields: ops.ImportBatches) -> ops.ImportProgress:
+    async def _batches(
+        self, call: ServerCall, fields: ops.StandbyBatches
+    ) -> ops.StandbyImportProgress:
         command = _run_command(call, fields)
-        return await self._imports.append(call, command, _standby(call, command)[0], fields)
+        transit, _ = _standby(call, command)
+        admit = partial(self._room.admit, lacking_bytes=fields.get("lacking_bytes"))
+        progress = await self._imports.append(call, command, transit, fields, admit)
+        return {**progress, "room_bytes": self._room.room_bytes(call.group)}
+
+    @serves(ops.MEASURE_STANDBY)
+    async def _measure(self, call: ServerCall, fields: ops.MeasureStandby) -> ops.MeasuredStandby:
+        ranges = fields["ranges"]
+        are_pairs = all(len(each) == 2 and each[0] < each[1] <= OFFSET_MAX for each in ranges)
+        if not are_pairs or len(ranges) > ops.MEASURED_RANGES_MAX:
+            raise InvalidArgument(
+                f"ranges are at most {ops.MEASURED_RANGES_MAX:,} ascending pairs of offsets"
+            )
+        queue, partition = QueueId(fields["queue"]), Partition(fields["partition"])
+        transit = call.machine.transit(queue, partition)
+        if transit is None or transit.standby is None:
+            raise InvalidArgument(f"queue {queue} has no standby partition in this group")
+        return {
+            "stored_bytes": call.group.log.extent.bytes_among(
+                queue, partition, union(ranges).covered
+            ),
+            "room_bytes": self._room.room_bytes(call.group),
+        }
 
     @serves(ops.STAGE_STATE)
     async def _stage(self, call: ServerCall, fields: ops.StageState) -> ops.StagedState:
@@ -75,7 +102,9 @@ class StandbyPartitions:
             stream=fields["generation"],
             position=fields["position"],
         )
-        await call.write(move.encode_move(command), fields["data"])
+        if call.group.log.is_critical:  # Rule 3 in `room.py`.
+            raise standby_full(self._context.config.name)
+        await call.write(move.encode_move(command), fields["data"], reserve=True)
         return {"log_time": call.group.raft.log_time()}
 
     @serves(ops.SAVE_STATE)
@@ -92,7 +121,7 @@ class StandbyPartitions:
             shift=fields["shift"],  # This group's log time less the primary's.
         )
         # `arrived` names the subscriptions whose dead letters in flight have reached their target.
-        await call.write(move.encode_move(command), fields["arrived"].encode())
+        await call.write(move.encode_move(command), fields["arrived"].encode(), reserve=True)
         standby = _standby(call, command)[1]
         is_saved = any(each.number == generation for each in standby.saved)
         if not is_saved and not (standby.incoming and standby.incoming.number == generation):

@@ -26,6 +26,7 @@ from xxhash import xxh3_64_intdigest
 from raftq.errors import Corrupted
 from raftq.ids import Micros, Offset, Partition, QueueId
 from raftq.storage import small_file
+from raftq.storage.batch_index import CoveredRanges
 from raftq.storage.kept import format as formats
 from raftq.storage.kept.format import (
     MANIFEST,
@@ -404,6 +405,20 @@ class KeptFiles:
             if row < part.high:
                 return Offset(part.table.bases[row])
         return None
+
+    def bytes_among(self, key: PlacementKey, covered: CoveredRanges) -> int:
+        """The size of the batches that lie entirely within the `covered` ranges."""
+        total = 0
+        for piece in self._pieces_of(key).pieces:
+            ranges = list(covered(piece.start, piece.stop))
+            if ranges == [(piece.start, piece.stop)]:
+                total += piece.size
+            elif ranges:
+                table = self.table(piece)
+                for start, stop in ranges:
+                    first = bisect_left(table.bases, start)
+                    total += sum(table.lengths[first : bisect_right(table.stops, stop)])
+        return total
 
     def begin_of_newest(self, key: PlacementKey, stop: int, size: int) -> Offset:
         """The offset from which the batches below `stop` fit in `size` bytes, or 0 if all of them fit.

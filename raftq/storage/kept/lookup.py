@@ -26,6 +26,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from raftq.errors import Corrupted
 from raftq.ids import Micros, Offset, Partition, QueueId
+from raftq.storage.batch_index import CoveredRanges
 from raftq.storage.kept.files import DamagedBatches
 from raftq.storage.kept.format import PlacementKey
 from raftq.storage.kept.needs import PartitionBounds
@@ -297,6 +298,13 @@ class KeptLookup:
             return None
         first_row = part.low
         return Micros(part.table.times[first_row])
+
+    def bytes_among(self, queue: QueueId, partition: Partition, covered: CoveredRanges) -> int:
+        """The size of the kept batches that lie entirely within the `covered` ranges."""
+        if not self._files.has_partition(queue, partition):
+            return 0
+        key = self.key(queue, partition)
+        return self._recording_damage(lambda: self._files.bytes_among(key, covered))
 
     def begin_of_newest(self, queue: QueueId, partition: Partition, size: int) -> Offset:
         """The offset at which the partition's newest `size` bytes of batches begin, or 0 if it has no more.

@@ -17,6 +17,7 @@ from raftq.wire.operations.declaration import (
     GroupNumber,
     Operation,
     PageStart,
+    PartitionNumber,
     QueueName,
     QueueNumber,
     Timestamp,
@@ -213,10 +214,47 @@ the highest checkpoint that the group knows to be committed. If the standby stor
 `single` is the checksum of that message as a one-message batch of the queue `source_queue`.
 `needed_end` follows the last message up to `single_at` that a saved state needs, and is 0 if there is none."""
 
+
+class StandbyBatches(ImportBatches):
+    lacking_bytes: NotRequired[int]
+
+
+class StandbyImportProgress(ImportProgress):
+    room_bytes: NotRequired[int]
+
+
 STANDBY_BATCHES = Operation(
-    "standby_batches", ImportBatches, ImportProgress, "admin", "group leader", audit="first read"
+    "standby_batches",
+    StandbyBatches,
+    StandbyImportProgress,
+    "admin",
+    "group leader",
+    audit="first read",
 )
-"""As `import_batches`, for the run `move`."""
+"""As `import_batches`, for the run `move`. `room_bytes` is the free space above the reserve on the group's fullest
+node, and may be negative. A larger piece fails with StorageFull, unless a quarter of the reserve makes room for
+`lacking_bytes`: all that the next checkpoint lacks. Send that only if the checkpoint frees as much."""
+
+MEASURED_RANGES_MAX = 1_000
+
+
+class MeasureStandby(TypedDict):
+    group: GroupNumber
+    queue: QueueNumber
+    partition: PartitionNumber
+    ranges: list[list[int]]
+
+
+class MeasuredStandby(TypedDict):
+    stored_bytes: int
+    room_bytes: int
+
+
+MEASURE_STANDBY = Operation(
+    "measure_standby", MeasureStandby, MeasuredStandby, "admin", "group leader", audit="first read"
+)
+"""The size of a standby partition's batches that lie within `ranges`, which are up to 1,000 pairs of a first offset
+and the one after the last. `room_bytes` is as for `standby_batches`."""
 
 
 class StageState(InMove):
