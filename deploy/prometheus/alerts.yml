@@ -382,6 +382,15 @@ groups:
         annotations:
           summary: "The standby of {{ $labels.queue }} is over a minute behind, or has no copy. Check raftq mirror --standby."
 
+      # From `raftq mirror --standby --metrics`.
+      - alert: RaftqStandbyFull
+        expr: max by (job, instance) (raftq_mirror_standby_is_full) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The standby of the mirror {{ $labels.instance }} has no room for its next checkpoint. Give it more disk space, or consume messages on the primary."
+
       # From `raftq archive --metrics`. Nodes keep unarchived entries for 10 minutes after it stops.
       - alert: RaftqArchiveBehind
         expr: |

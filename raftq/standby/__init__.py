@@ -10,6 +10,8 @@ primary, as a backup does, and commits it on the standby as a numbered checkpoin
     placement    chooses their groups, so that transactions work after a promotion
     reporting    tells the standby's nodes which queues have no standby
     partition    copies one partition's batches and states
+    needs        which of its messages the next checkpoint needs
+    space        what to do about a standby that is short of disk space
     run          commits one checkpoint after another, until a commit fails
     mirror       repeats runs
     moves        pauses the primary's partition moves if they spoil one cut after another

@@ -33,6 +33,11 @@ class StandbyCollector(Collector):
         for name in sorted(progress.orphans.keys() - progress.queues.keys()):
             followed.add_metric([name], False)
         yield from (seconds, messages, followed)
+        yield GaugeMetricFamily(
+            "raftq_mirror_standby_is_full",
+            "1 while the standby has no room for the next checkpoint.",
+            value=progress.is_full,
+        )
         yield CounterMetricFamily(
             "raftq_mirror_copied_bytes", "Bytes sent to the standby.", value=progress.copied_bytes
         )

@@ -20,12 +20,14 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
     SessionExpired,
+    StorageFull,
 )
 from raftq.limits import SECOND
 from raftq.standby.moves import MovePause
 from raftq.standby.progress import StandbyProgress
 from raftq.standby.run import MirrorContext, MirrorRun
 from raftq.standby.selection import QueueSelection
+from raftq.standby.space import StandbySpace
 from raftq.wire import operations as ops
 
 _BACKOFF_SECONDS: Final = Backoff(first=0.05, limit=1.0)
@@ -50,7 +52,9 @@ class StandbyMirror:
     ) -> None:
         primary, selection = ClusterRequests(source), QueueSelection(patterns, target_queue)
         self.progress = StandbyProgress(primary.outside.clock.monotonic)
-        self._shared = MirrorContext(primary, ClusterRequests(target), selection, self.progress)
+        standby = ClusterRequests(target)
+        space = StandbySpace(standby, self.progress)
+        self._shared = MirrorContext(primary, standby, selection, self.progress, space)
         self._moves = MovePause(primary)
         """Pauses the primary's partition moves if they keep breaking its captures (consistent cuts)."""
 
@@ -62,7 +66,7 @@ class StandbyMirror:
             QueueNotFound: With `once`, a pattern matches no queue, or an incomplete one.
             ProducerFenced: Another mirror has taken over.
             UnsupportedVersion: A cluster is below feature level 3.
-            RaftqError: Access is denied; with `once`, also a cluster that stays unavailable.
+            RaftqError: Access is denied; with `once`, also a cluster that stays unavailable or full.
         """
         shared, progress = self._shared, self.progress
         for cluster in (shared.source, shared.target):
@@ -78,6 +82,9 @@ class StandbyMirror:
                 failures += 1
                 if isinstance(error, SessionExpired) and shared.hold.needed_micros > hold:
                     failures = 0  # The next capture may freeze the primary for longer.
+                if shared.space.is_making_room and isinstance(error, StorageFull):
+                    give_up_at = None
+                    shared.space.is_making_room = False
                 give_up_at = give_up_at or progress.now() + shared.source.client.timeout * SECOND
                 is_spent = failures >= _ATTEMPTS_MIN and progress.now() > give_up_at
                 is_transient = error.retriable or isinstance(error, _TRANSIENT)

@@ -3,20 +3,34 @@
 Batches are copied as they appear. The partition's state is copied at each consistent cut (a snapshot of all
 partitions), as a delta from the last one, and saved as a numbered checkpoint (a `generation`).
 After a change of the primary's leader, the copier first checks that the primary's log continues the standby's.
+If the standby is short of space, it reads the state first, and copies only the batches that this needs.
 """
 
+from contextlib import nullcontext
 from typing import Any, Final
 
 from raftq import levels
 from raftq.backup.cluster import ClusterRequests
 from raftq.backup.cut import ConsistentCut, Key, Leadership, leadership_of, read_batches, read_state
-from raftq.errors import Corrupted, InvalidArgument, ProducerFenced, QueueNotEmpty
+from raftq.client.compat import older_nodes
+from raftq.env.offload import offload
+from raftq.errors import (
+    Corrupted,
+    InvalidArgument,
+    NotInstalled,
+    ProducerFenced,
+    ProtocolError,
+    QueueNotEmpty,
+    StorageFull,
+)
 from raftq.ids import GENERATION_OFFSETS, GroupId, Partition, QueueId
 from raftq.limits import SECOND
 from raftq.partition_copy import PartitionCopy
 from raftq.queue.moving import delta, pieces, state_stream
 from raftq.standby.continuity import CannotFollow, Diverged, PrimaryHistory, StandbyMessages
+from raftq.standby.needs import CheckpointNeeds
 from raftq.standby.progress import StandbyProgress
+from raftq.standby.space import ShortOfSpace, StandbySpace
 from raftq.wire import operations as ops
 
 _END: Final = 1 << 63
@@ -35,7 +49,13 @@ class FollowedPartition:
         number: int,
         progress: StandbyProgress,
         history: PrimaryHistory,
+        space: StandbySpace,
     ) -> None:
+        self._space = space
+        self._room_bytes: int | None = None
+        """What the standby's group last reported of its free space."""
+        self.needs: CheckpointNeeds | None = None
+        """What the last captured state needs, while the standby is short of space."""
         self._row = row
         self._history = history
         self._progress = progress
@@ -96,7 +116,7 @@ class FollowedPartition:
         if single_at is not None:
             request["single_at"] = single_at
         try:
-            reply = await self._target.call(request)
+            reply = await self._store(request)
         except QueueNotEmpty as error:
             raise CannotFollow("its standby has lost a group; delete it to copy again") from error
         self.known_generation = reply["generation"]
@@ -110,29 +130,90 @@ class FollowedPartition:
             await self._copy.copy_batches()
 
     async def _import(self, request: ops.Call[Any], /) -> Any:
-        return await self._write(ops.Call(request, do=ops.STANDBY_BATCHES.name))
+        """Respond to `import_batches` for the `PartitionCopy`. A request without data only asks for the progress."""
+        async with self._space.turn(self._room_bytes) if request["data"] else nullcontext():
+            reply = await self._send_batches(request)
+        self._room_bytes = reply.get("room_bytes")
+        self._space.note_room(self._room_bytes)
+        return reply
+
+    async def _send_batches(self, request: ops.Call[Any]) -> ops.StandbyImportProgress:
+        call: ops.Call[ops.StandbyImportProgress] = ops.Call(request, do=ops.STANDBY_BATCHES.name)
+        if self._space.lacking_bytes is not None:
+            call["lacking_bytes"] = self._space.lacking_bytes
+        try:
+            return await self._write(call)
+        except ProducerFenced as error:
+            refusal = error.__cause__
+            if not isinstance(refusal, InvalidArgument) or not older_nodes.lacks_field(
+                refusal, "lacking_bytes"
+            ):
+                raise
+        del call["lacking_bytes"]
+        return await self._write(call)
 
     async def _write(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         try:
-            return await self._target.call(request)
+            return await self._store(request)
         except InvalidArgument as error:  # A promotion or a recovery has overtaken the request.
             raise ProducerFenced(str(error)) from error
+
+    async def _store(self, request: ops.Call[ops.Reply]) -> ops.Reply:
+        try:
+            return await self._target.call(request)
+        except StorageFull:
+            self._space.note_refused()
+            raise
 
     async def _export(self, request: ops.Call[Any], /) -> Any:
         """Respond to `export_batches` for the `PartitionCopy`, with batches read from the primary."""
         start, log_time = request["start"], self._source_time + self._now()
         if start >= _END:
             return {"data": b"", "stop": 0, "end": 0, "log_time": log_time}
+        # What the standby lacks below the end of a saved state was finished by then.
+        first = max(start, self._end or 0)
+        reply = await self._read_needed(first, self.needs) if self.needs else None
+        if self.needs and reply is None:
+            return {
+                "data": b"",
+                "stop": self.needs.end,
+                "end": self.needs.end,
+                "log_time": log_time,
+            }
+        if reply is None:
+            reply = await self._read_compared(first)
+            if reply["data"]:
+                self._space.spend_unchecked(len(reply["data"]), self._room_bytes)
+        # A piece is the encoding in which a range of batches is transferred.
+        data = reply["data"] and pieces.placed_after(reply["data"], start)
+        return {"data": data, "stop": reply["stop"], "end": reply["end"], "log_time": log_time}
+
+    async def _read_compared(self, start: int) -> ops.BackedUpBatches:
+        """The first batches from `start` on, of a leader whose log continues the standby's."""
         while True:
             reply = await self._read(range(start, _END))
             self._check_end(reply["end"], is_current=False)
             leader = leadership_of(self._group, reply)
             if leader == self._leader:
-                break
+                return reply
             await self._compare(leader)
-        # A piece is the encoding in which a range of batches is transferred.
-        data = reply["data"] and pieces.placed_after(reply["data"], start)
-        return {"data": data, "stop": reply["stop"], "end": reply["end"], "log_time": log_time}
+
+    async def _read_needed(self, start: int, needs: CheckpointNeeds) -> ops.BackedUpBatches | None:
+        """The first needed batches from `start` on, if there are any. Raises: ShortOfSpace."""
+        while (first := needs.first_from(start)) < needs.end:
+            try:
+                reply = await self._read_compared(first)
+            except (NotInstalled, ProtocolError):  # The node cannot split the batch at `first`.
+                reply = await self._read_compared(start)
+            if self.needs is not needs:
+                raise ShortOfSpace  # Another leader may need other messages.
+            if not reply["data"]:
+                break
+            reply = needs.select(reply)
+            if reply["data"]:
+                return reply
+            start = reply["stop"]
+        return None
 
     async def _read(self, offsets: range) -> ops.BackedUpBatches:
         reply = await read_batches(
@@ -159,6 +240,7 @@ class FollowedPartition:
         messages = StandbyMessages(self._follow, followed, saved_end=self._end or 0)
         await messages.check(self._read, Partition(self.key[1]), is_unbroken)
         self._leader, self._compares = leader, True
+        self.needs = None
 
     def _check_end(self, end: int, *, is_current: bool) -> None:
         """Raise Diverged if the primary's end has gone back, or has jumped because its group restarted empty.
@@ -170,21 +252,40 @@ class FollowedPartition:
             if has_restarted or (is_current and end < known):
                 raise Diverged(self.key[1])
 
-    async def save(self, cut: ConsistentCut, generation: int, committed: int) -> int:
-        """Send what the cut has captured. Returns the size of the state."""
+    async def read_captured(self, cut: ConsistentCut) -> bytes:
+        """Compare the partition with its standby, and return the state that the cut has captured."""
         at = cut.partitions[self.key]
         self._group, self._cut = at.group, cut.numbers[at.group]
         self._check_end(at.end, is_current=True)
         if at.leadership != self._leader:
             await self._compare(at.leadership)
-        await self.copy_batches(at.end, self._cut)
         parts = read_state(self._source, self.key, group=self._group, cut=self._cut)
         state = b"".join([part async for part in parts])
         self._check_level(state_stream.needed_level([state]))
+        if self._space.is_short:
+            self.needs = await offload(CheckpointNeeds, state)
+        return state
+
+    def lacking_bytes(self) -> int:
+        """About how much the standby lacks of what the last captured state needs."""
+        return self.needs.bytes_from(self._copy.offset) if self.needs else 0
+
+    async def finished_bytes(self) -> int:
+        """How much the standby stores of the messages that the last captured state has finished."""
+        if self.needs is None:
+            return 0
+        ranges = self.needs.finished_below(self._copy.offset)
+        return await self._space.stored_bytes(self._row, self.key[1], ranges)
+
+    async def save(self, cut: ConsistentCut, generation: int, committed: int) -> int:
+        """Send what the cut has captured. Returns the size of the state."""
+        at = cut.partitions[self.key]
+        state = await self.read_captured(cut)
+        await self.copy_batches(at.end, self._cut)
         (base, earlier), self._base, self.revision = self._base, (0, b""), 0
         for part, data in enumerate(delta.encode(state, earlier)):
             position = part * delta.PART_BYTES
-            staged = await self._target.call(
+            staged = await self._store(
                 ops.STAGE_STATE(
                     generation=generation, base=base, position=position, data=data, **self._to
                 )

@@ -280,6 +280,35 @@ class StandbyQueues:
         await at_most(_DELETES_AT_ONCE, map(settle, rows))
         return problems
 
+    def removed(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
+        """The standbys of deleted queues, which `delete_removed` deletes after the next checkpoint."""
+        return [
+            row
+            for row in self._ours(catalog)
+            if _was_deleted(catalog, row) and self._may_delete(row)
+            if not self._is_restored(catalog, row)
+        ]
+
+    def colocation_base(self, row: ops.StandbyStatus) -> str:
+        """The name of the standby whose groups this one shares, which may be its own."""
+        names = [row["name"]]
+        while base := self.rows.get(row["queue"]["config"].get(_COLOCATION, "")):
+            if base["name"] in names:
+                break
+            names.append(base["name"])
+            row = base
+        return names[-1]
+
+    async def give_up(self, catalog: ops.Catalog, row: ops.StandbyStatus) -> None:
+        """Delete a standby, and create it again at once, so that a promotion does not overlook its queue.
+
+        Raises: CannotFollow.
+        """
+        await self._delete(row)
+        for queue in catalog["queues"]:
+            if queue["id"] == row["source_queue"]:
+                await self.claim(catalog, queue)
+
     def ahead_of(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
         """The standbys with partitions that the primary has lost, or created after this catalog."""
         counts = {  # The configuration has the new count while a queue grows.

@@ -3,8 +3,11 @@
 Each step aligns the standby queues with the primary's, copies the new batches, takes a consistent cut of the
 primary (`backup/cut.py`), saves the changed partition states, and commits them atomically under the next
 `generation` number. The run's own number is a fencing token that shuts out earlier runs and other mirrors.
+
+If the standby is short of space, an earlier cut finds out which batches the checkpoint needs (`space.py`).
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -12,14 +15,16 @@ from typing import Final
 
 from raftq.backup.cluster import ClusterRequests, renewing
 from raftq.backup.cut import ConsistentCut, FreezeTimeout, Key, partitions_by_group
-from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueNotFound
+from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueNotFound, StorageFull
 from raftq.ids import KEPT_RUN, GroupId
 from raftq.limits import MIB, SECOND
+from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.standby.continuity import CannotFollow, Diverged, PrimaryHistory
 from raftq.standby.partition import FollowedPartition
 from raftq.standby.progress import QueueProgress, StandbyProgress
 from raftq.standby.queues import WAITING, StandbyQueues
 from raftq.standby.selection import QueueSelection
+from raftq.standby.space import ShortOfSpace, SpaceBalance, StandbySpace
 from raftq.task_groups import at_most, together
 from raftq.wire import operations as ops
 
@@ -55,6 +60,7 @@ class MirrorContext:
     target: ClusterRequests
     selection: QueueSelection
     progress: StandbyProgress
+    space: StandbySpace
     run: int = 0
     diverged: dict[int, str] = field(default_factory=dict)
     """Why each diverged standby cannot be followed, by its id.
@@ -77,6 +83,7 @@ class MirrorRun:
         self._source, self._target, self._progress = shared.source, shared.target, shared.progress
         self._now = shared.source.outside.clock.monotonic
         self._history = PrimaryHistory(shared.source)
+        self._space = shared.space
         self._queues: StandbyQueues | None = None
         self._followed: dict[int, _FollowedQueue] = {}
         self._retry_at: dict[int, int] = {}
@@ -104,20 +111,18 @@ class MirrorRun:
                 await queues.keep(row)
         await self._align(queues, catalog)
         if self._followed and (always_cuts or not self._is_unchanged()):
-            await self._copy_ahead()
-            began = self._now()
-            catalog, size = await self._cut(queues, catalog)
-            pause = size * SECOND // STATE_BYTES_PER_SECOND
+            catalog, pause = await self._checkpoint(queues, catalog)
         else:
-            pause = 0
             if self._followed and self._committed_at + _IDLE_COMMIT_MICROS <= began:
                 await self._commit(began)
+            elif not self._followed:
+                self._space.note_caught_up()
+            pause = self._now() - began
         await self._keep_diverged()
         for queue in self._dropped:
             self._progress.queues.pop(queue["name"], None)
         self._progress.orphans = await queues.delete_removed(catalog, self._dropped)
-        # The primary's retention is paused during a cut, so it gets at least half of the time.
-        return max(PAUSE_MICROS, pause, self._now() - began)
+        return max(PAUSE_MICROS, pause)
 
     # --- Queues -------------------------------------------------------------------------------
 
@@ -220,7 +225,13 @@ class MirrorRun:
             if number == len(each.partitions):
                 each.partitions.append(
                     FollowedPartition(
-                        self._source, self._target, each.row, number, self._progress, self._history
+                        self._source,
+                        self._target,
+                        each.row,
+                        number,
+                        self._progress,
+                        self._history,
+                        self._space,
                     )
                 )
             each.partitions[number].located(
@@ -318,6 +329,21 @@ class MirrorRun:
             for _, one in self._partitions()
         )
 
+    async def _checkpoint(
+        self, queues: StandbyQueues, catalog: ops.Catalog
+    ) -> tuple[ops.Catalog, int]:
+        """Copy, save and commit a generation. Returns its catalog, and the microseconds to wait."""
+        while True:
+            with suppress(ShortOfSpace):
+                if self._space.is_short:
+                    return await self._checkpoint_if_room(queues, catalog)
+                await self._copy_ahead()
+                return await self._cut(queues, catalog)
+
+    def _pause_after_cut(self, began: int, state_bytes: int) -> int:
+        # The primary's retention is paused during a cut, so it gets at least half of the time.
+        return max(state_bytes * SECOND // STATE_BYTES_PER_SECOND, self._now() - began)
+
     async def _copy_ahead(self) -> None:
         """Copy most batches before the cut, while the primary's retention runs."""
 
@@ -333,7 +359,7 @@ class MirrorRun:
                 return
 
     async def _cut(self, queues: StandbyQueues, before: ops.Catalog) -> tuple[ops.Catalog, int]:
-        """Save and commit a generation. Returns its catalog, and the size of the states that changed."""
+        """Save and commit a generation. Returns its catalog, and the microseconds to wait."""
         catalog, size = before, 0
 
         def narrow(whole: ops.Catalog) -> ops.Catalog:
@@ -365,7 +391,7 @@ class MirrorRun:
         for each in self._followed.values():
             each.ends = [cut.partitions[one.key].end for one in each.partitions]
         await self._commit(began)
-        return catalog, size
+        return catalog, self._pause_after_cut(began, size)
 
     async def _follow_cut(
         self,
@@ -410,6 +436,119 @@ class MirrorRun:
         await self._target.call(request)
         self.has_ended, self._is_saved, self._committed_at = False, True, cut_at
         self._progress.generations += 1
+        self._space.note_caught_up()
+        self._forget_needs()
         for each in self._followed.values():
             progress = self._progress.queues[each.source["name"]]
             progress.cut_at, progress.messages = cut_at, 0
+
+    # --- A standby that is short of space -----------------------------------------------------
+
+    async def _checkpoint_if_room(
+        self, queues: StandbyQueues, catalog: ops.Catalog
+    ) -> tuple[ops.Catalog, int]:
+        """Like `_checkpoint`, with only the needed batches. Raises: StorageFull if those do not fit."""
+        pause = await self._read_needs(catalog)
+        self._space.begin_attempt(sum(one.lacking_bytes() for _, one in self._partitions()))
+        try:
+            await self._copy_needed()
+            return await self._cut(queues, catalog)
+        except StorageFull:
+            if self._space.is_refused:  # Otherwise it is the primary that is full.
+                await self._make_room(queues, catalog)
+                await asyncio.sleep(pause / SECOND)
+            raise
+
+    def _forget_needs(self) -> None:
+        for _, one in self._partitions():
+            one.needs = None
+
+    async def _read_needs(self, catalog: ops.Catalog) -> int:
+        """Take a cut only to read its states, so that the primary's retention runs during the copying.
+
+        Returns the microseconds to wait before another one.
+        """
+        size = 0
+
+        def narrow(whole: ops.Catalog) -> ops.Catalog:
+            narrowed = whole.copy()
+            narrowed["queues"] = [each for each in whole["queues"] if each["id"] in self._followed]
+            return narrowed
+
+        async def read(_: _FollowedQueue, one: FollowedPartition) -> None:
+            nonlocal size
+            if one.key in cut.partitions and cut.is_captured(one.key):
+                state = await one.read_captured(cut)
+                size += len(state)
+
+        self._forget_needs()
+        known = {one.key: one.revision for _, one in self._partitions() if one.revision}
+        if self._progress.is_full:
+            known.clear()  # A partition whose last save is not committed still stores what that has finished.
+        cut = ConsistentCut(self._source, known, level=self._target_level)
+        began = self._now()
+        try:
+            with renewing(cut.renew):
+                await cut.take(catalog, self._shared.hold, narrow)
+                await self._each(read)
+        finally:
+            await cut.end()
+        return self._pause_after_cut(began, size)
+
+    async def _copy_needed(self) -> None:
+        """Copy what the states need. Every partition tries, because its batches show how much it lacks."""
+        refusals: list[StorageFull] = []
+
+        async def copy(_: _FollowedQueue, one: FollowedPartition) -> None:
+            try:
+                if one.needs is not None:
+                    await one.copy_batches(one.needs.end)
+            except QueueNotFound:
+                pass  # The cut decides which queues exist.
+            except StorageFull as error:
+                refusals.append(error)
+
+        await self._each(copy)
+        if refusals:
+            raise refusals[0]
+
+    async def _make_room(self, queues: StandbyQueues, catalog: ops.Catalog) -> None:
+        """Give up standbys if it is time for that. The next step follows the new ones."""
+        balances = await self._balances(queues)
+        for row in queues.removed(catalog):
+            stored_bytes = 0
+            for number in range(len(row["queue"]["partitions"])):
+                stored_bytes += await self._space.stored_bytes(row, number, [(0, OFFSET_MAX)])
+            balances.append(SpaceBalance([row], 0, stored_bytes, is_wanted=False))
+        for balance in self._space.to_give_up(balances):
+            for row in balance.rows:
+                if followed := self._followed.pop(row["source_queue"], None):
+                    self._progress.note_given_up(followed.source["name"])
+                with suppress(CannotFollow):  # The next step reports it.
+                    await queues.give_up(catalog, row)
+
+    async def _balances(self, queues: StandbyQueues) -> list[SpaceBalance]:
+        """Measure the standbys whose partitions have all been compared with the primary's, and have a state.
+
+        Colocated ones count together, in the order of their creation, so that they can be placed together again.
+        """
+        finished_bytes: dict[Key, int] = {}
+
+        async def measure(_: _FollowedQueue, one: FollowedPartition) -> None:
+            finished_bytes[one.key] = await one.finished_bytes()
+
+        await self._each(measure)
+        colocated: dict[str, list[_FollowedQueue]] = {}
+        for each in self._followed.values():
+            colocated.setdefault(queues.colocation_base(each.row), []).append(each)
+        balances = []
+        for members in colocated.values():
+            partitions = [one for each in members for one in each.partitions]
+            if all(one.needs is not None for one in partitions):
+                balance = SpaceBalance(
+                    rows=[each.row for each in members],
+                    lacking_bytes=sum(one.lacking_bytes() for one in partitions),
+                    finished_bytes=sum(finished_bytes[one.key] for one in partitions),
+                )
+                balances.append(balance)
+        return balances

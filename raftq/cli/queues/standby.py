@@ -203,6 +203,10 @@ def _notes(progress: "StandbyProgress", patterns: str) -> list[str]:
         for name in progress.split
     ]
     notes += _creator_notes(progress)
+    notes += [
+        f"the standby of {name} was deleted to make room, and has no complete copy until it has caught up"
+        for name in sorted(progress.given_up)
+    ]
     if progress.error:
         notes.append(f"retrying: {progress.error}")
     elif not progress.queues:
@@ -213,6 +217,8 @@ def _notes(progress: "StandbyProgress", patterns: str) -> list[str]:
 def _summary(progress: "StandbyProgress") -> str:
     seconds = progress.largest_lag_seconds()
     lag = "first copy in progress" if seconds is None else f"lag {seconds:.1f} s"
+    if progress.is_full:
+        lag = f"the standby is full, {lag}"
     return (
         f"queues: {len(progress.followed):,}, {lag}, {counted(progress.lag_messages(), 'message', grouped=True)} "
         f"behind, {progress.copied_bytes:,} bytes copied"
@@ -237,6 +243,7 @@ def _as_map(progress: "StandbyProgress", patterns: str) -> dict[str, Any]:
         "copied_bytes": progress.copied_bytes,
         "error": progress.error,
         "split": progress.split,
+        "standby_is_full": progress.is_full,
         "queues": queues,
         "orphans": progress.orphans,
     }
