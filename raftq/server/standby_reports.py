@@ -62,18 +62,23 @@ class StandbyReports:
     def uncopied(self, metadata: MetadataMachine) -> list[str]:
         """The queues that have no standby, beside standbys that are not promoted yet."""
         waiting = {row.queue for row in metadata.standbys.values() if not row.move}
-        return self.missing_beside(metadata, waiting)
+        return list(self.missing_beside(metadata, waiting))
 
-    def missing_beside(self, metadata: MetadataMachine, standbys: Collection[QueueId]) -> list[str]:
-        """The queues that the mirrors of these standbys should copy too, and that still have no standby."""
+    def missing_beside(
+        self, metadata: MetadataMachine, standbys: Collection[QueueId]
+    ) -> dict[str, str]:
+        """The queues that the mirrors of these standbys should copy too, and that still have no standby.
+
+        Returns the id of each one's cluster, by the queue's name.
+        """
         copied = {(row.source, row.source_queue) for row in metadata.standbys.values()}
-        names = {
-            name
+        sources = {
+            name: report["source"]
             for report in self._about(standbys)
             for name, source_queue in report["missing"].items()
             if (report["source"], source_queue) not in copied
         }
-        return sorted(names)
+        return dict(sorted(sources.items()))
 
     def split_among(self, standbys: Collection[QueueId]) -> list[QueueId]:
         """Those of the standbys that are in other groups than the queues that share their transactions."""

@@ -21,7 +21,7 @@ def sites():
 
 
 @pytest.mark.parametrize("is_created_again", [False, True])
-def test_deleting_a_queue_that_lost_messages_keeps_its_standby(sites, is_created_again):
+def test_deleting_a_queue_that_lost_messages_keeps_its_standby(sites, is_created_again, caplog):
     async def fill(east, _):
         await east.create_queue("q")
         await east.create_queue("other")
@@ -47,6 +47,7 @@ def test_deleting_a_queue_that_lost_messages_keeps_its_standby(sites, is_created
 
     roll_back(sites, fill, go_on)
     sites.run(start_afresh)
+    assert ("'q' is the copy of an earlier queue" in caplog.text) == is_created_again
 
 
 def test_the_standby_of_a_lost_queue_outlasts_the_next_user_of_its_id(sites):

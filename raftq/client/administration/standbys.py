@@ -31,6 +31,8 @@ class Promotion:
     """All the chosen queues, including those that have no complete copy and stay standbys."""
     missing: list[str]
     """The primary's matching queues for which the mirror could create no standby."""
+    recreated: list[str]
+    """Those whose standby is a copy of an earlier queue of that name, which the mirror has kept."""
     split: list[str]
     """The promoted queues that are not in the groups of those that share their transactions."""
     is_forced: bool
@@ -51,6 +53,10 @@ class Promotion:
         if not self.promoted:
             return []
         warnings = [going_back.split_from_its_transactions(name) for name in self.split]
+        warnings += [
+            f"queue {name!r} is the copy of an earlier queue of that name; the primary's last one has no copy"
+            for name in self.recreated
+        ]
         names = sorted(each["name"] for each in self.promoted if "creator" not in each["queue"])
         if names and self.is_secured:
             text = going_back.without_creator(
@@ -118,6 +124,7 @@ async def promote(
     return Promotion(
         rows=rows,
         missing=reply.get("missing", []),
+        recreated=reply.get("recreated", []),
         split=[each["name"] for each in rows if each["queue"]["id"] in split],
         is_forced=force,
         is_secured=user["name"] is not None,

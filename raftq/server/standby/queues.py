@@ -181,19 +181,24 @@ async def _promote(call: ServerCall, fields: ops.PromoteQueues) -> ops.Promoted:
     ready = tuple(each for each in chosen if force or metadata.standbys[each].generation)
     now = max(call.context.environment.clock.wall(), 1)
     await call.change(commands.PromoteStandbys(ready, now, force))
-    reports = call.context.standby_reports
-    queues = filter(None, map(metadata.queue_by_id, chosen))
+    return _promoted(call, chosen, fields["patterns"])
+
+
+def _promoted(call: ServerCall, chosen: list[QueueId], patterns: str) -> ops.Promoted:
+    """The reply to a promotion, with what the mirrors of the chosen standbys have reported."""
+    metadata, reports = call.metadata, call.context.standby_reports
+    queues = list(filter(None, map(metadata.queue_by_id, chosen)))
+    sources = {each.name: metadata.standbys[each.queue].source for each in queues}
     dead_letter_queues = {each.config.get("dead_letter_queue") for each in queues}
-    missing = [
-        name
-        for name in reports.missing_beside(metadata, chosen)
-        if name in dead_letter_queues or ops.matches(fields["patterns"], name)
-    ]
-    return {
-        "queues": chosen,
-        "missing": missing,
-        "split": reports.split_among(chosen),
-    }
+    missing = []
+    recreated = []
+    for name, source in reports.missing_beside(metadata, chosen).items():
+        if sources.get(name) == source:
+            recreated.append(name)
+        elif name in dead_letter_queues or ops.matches(patterns, name):
+            missing.append(name)
+    split = reports.split_among(chosen)
+    return {"queues": chosen, "missing": missing, "recreated": recreated, "split": split}
 
 
 def _forwarding_user(request: Request, config: QueueConfig) -> int | UnsetType:

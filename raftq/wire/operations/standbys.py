@@ -169,6 +169,7 @@ class PromoteQueues(TypedDict):
 class Promoted(TypedDict):
     queues: list[QueueId]
     missing: NotRequired[list[str]]
+    recreated: NotRequired[list[str]]
     split: NotRequired[list[QueueId]]
 
 
@@ -183,7 +184,8 @@ PROMOTE_QUEUES = Operation(
 )
 """Promotes the standby queues that match the comma-separated patterns, and their dead-letter queues, in one
 step. It returns them all, but without `force` it leaves those that are still "copying" as they are.
-`missing` and `split` are the matching queues of `report_standbys`."""
+`missing` and `split` are the matching queues of `report_standbys`. A missing queue is in `recreated` instead if
+the standby of its name copies an earlier queue of the same cluster."""
 
 
 class FollowPartition(InMove):
