@@ -7,7 +7,7 @@ from support.damaged_world import FIVE, Damaged
 from support.server_moves import finished, groups_of, held_at_fence, move, start_move
 
 from raftq import AsyncClient
-from raftq.errors import CrossGroupTransaction, TransactionAborted
+from raftq.errors import CrossGroupTransaction, NoQuorum, TransactionAborted
 from raftq.placement.partitioner import partition_for
 from raftq.wire import operations as ops
 
@@ -132,6 +132,55 @@ def test_a_transaction_commits_with_mixed_caches(world, when, refreshed):
                 }
         assert await ready(client, sink) == [6, 0]
         assert (await client.describe_queue(source)).settled == 3
+
+    world.carry_out(scenario)
+
+
+def delay_metadata_leader(client, seconds):
+    """The client's lookups from the metadata leader fail, unless they can wait this long."""
+    loop, fetch = asyncio.get_running_loop(), client._router._fetch_current_queue
+    until = loop.time() + seconds
+
+    async def delayed(name, timeout):  # noqa: ASYNC109
+        await asyncio.sleep(min(timeout, until - loop.time()))
+        if loop.time() < until:
+            raise NoQuorum("the metadata group has no leader", outcome="not_applied")
+        return await fetch(name, timeout)
+
+    client._router._fetch_current_queue = delayed
+
+
+@pytest.mark.parametrize("step", ["send", "receive", "ack"])
+@pytest.mark.parametrize("outage", [10, 1_000])
+def test_mixed_caches_are_no_reason_to_refuse_a_transaction(world, step, outage):
+    async def scenario(client):
+        async def transact():
+            async with other.transaction() as transaction:
+                await transaction.ack(await transaction.receive(source))
+                if step == "send":
+                    await transaction.send(sink, b"output", key=KEYS[0])
+                else:
+                    await transaction.ack(held or await transaction.receive(sink))
+
+        source, sink = f"unconfirmed-{step}-{outage}", f"unconfirmed-{step}-{outage}-out"
+        await client.create_queue(source, partitions=1)
+        await client.create_queue(sink, partitions=1, colocate_with=source)
+        async with connect(world) as other:
+            for name in source, sink:
+                await other.send(name, b"x")
+            held = await other.receive(sink, visibility_timeout=600) if step == "ack" else []
+            await move(client, source)
+            await other._router.locate(source, 5)
+            other._router.refresh_soon = lambda _: None
+            delay_metadata_leader(other, outage)
+            if outage > other.timeout:
+                with pytest.raises(NoQuorum):
+                    await transact()
+            elif held:  # Its messages come from both sides of the move.
+                with pytest.raises(TransactionAborted):
+                    await transact()
+            else:
+                await transact()
 
     world.carry_out(scenario)
 

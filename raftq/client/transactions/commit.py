@@ -270,6 +270,7 @@ class TransactionCommit:
                 if deadline.unknown:
                     raise
                 await self.locations.refresh()
+                await self.locations.confirm()
                 if self.locations.placements() == planned_with:
                     self._check_not_separated(error)
                     raise

@@ -6,6 +6,8 @@ compared only once they are known to have been valid at the same time. They may 
 commit's group finds out.
 """
 
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final, Self
 
 from raftq.client.message import BaseMessage
@@ -50,23 +52,41 @@ class TransactionLocations:
         found = ((queue, self._router.moved(name, queue)) for queue, name in self._queues.items())
         return frozenset((queue, info.placement if info else 0) for queue, info in found)
 
+    def _is_comparable(self) -> bool:
+        """Whether the known placements were valid at the same time, because there is one or none has changed."""
+        return len(self._queues) < 2 or not any(placement for _, placement in self.placements())
+
     async def align(self) -> None:
-        """Make sure that the known placements were valid at the same time."""
-        if len(self._queues) < 2:
-            return
-        known = self.placements()
-        is_comparable = not any(placement for _, placement in known)
-        if not is_comparable and known not in self._router.placed_together:
+        """Try to learn placements that were valid at the same time."""
+        if not self._is_comparable() and self.placements() not in self._router.placed_together:
             await self.refresh()
 
     async def refresh(self) -> None:
-        """Look all queues up, until no move came between the lookups."""
+        """Look all queues up, as far as the metadata leader responds soon."""
+        seconds = self._seconds / (2 * len(self._queues) or 1)
+        await self._look_up(partial(self._router.locate, seconds=seconds))
+
+    async def confirm(self) -> None:
+        """Make sure that the known placements were valid at the same time, before a transaction is refused.
+
+        Colocated queues would otherwise seem to be apart while the metadata leader is away. Raises: RaftqError.
+        """
+
+        async def locate(name: str) -> bool:
+            await self._router.current_queue(name, self._seconds)
+            return True
+
+        if not self._is_comparable() and not self._router.placed_together.get(self.placements()):
+            await self._look_up(locate)
+
+    async def _look_up(self, locate: Callable[[str], Awaitable[bool]]) -> None:
+        """Look all queues up, until no move came between the lookups. `locate` returns whether it succeeded."""
         before = None
+        successes = []
         while before != (known := self.placements()):
             before = known
-            for name in list(self._queues.values()):
-                await self._router.locate(name, self._seconds / (2 * len(known)))
+            successes = [await locate(name) for name in list(self._queues.values())]
         remembered = self._router.placed_together
-        remembered[known] = None
+        remembered[known] = all(successes) or remembered.get(known, False)
         if len(remembered) > _REMEMBERED_MAX:
             del remembered[next(iter(remembered))]

@@ -324,6 +324,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         await locations.align()
         if not locations.has_partition(queue, locations.group_of(first)):
             await locations.refresh()
+            await locations.confirm()
         group = locations.group_of(first)
         if not locations.has_partition(queue, group):
             raise cross_group_error(queue.name, group)
@@ -339,6 +340,8 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             if target.group == first.source.target.group:
                 continue
             await locations.align()
+            if locations.group_of(message) != locations.group_of(first):
+                await locations.confirm()
             if locations.group_of(message) != locations.group_of(first):
                 raise cross_group_error(message.queue, locations.group_of(first))
 

@@ -107,8 +107,8 @@ class Router(ConnectionPool):
         """The newest metadata of each queue whose partitions have moved. It outlives the cache."""
         self.skipped_ranges: dict[QueueId, dict[int, list[tuple[int, int]]]] = {}
         """By queue and partition, the offsets that failovers to a standby have skipped, as far as nodes have said."""
-        self.placed_together: dict[frozenset[tuple[QueueId, int]], None] = {}
-        """Recent sets of queue placements that were valid at the same time, oldest first, for transactions."""
+        self.placed_together: dict[frozenset[tuple[QueueId, int]], bool] = {}
+        """The sets of queue placements that transactions have looked up, oldest first, and whether they were confirmed."""
 
     def _node_lost(self, node: str) -> None:
         self._leaders.lost(node)
@@ -282,10 +282,12 @@ class Router(ConnectionPool):
         if checked is None or self.outside.clock.monotonic() - checked > pause_us:
             self.refresh_soon(queue)
 
-    async def locate(self, name: str, seconds: float) -> None:
-        """Learn the queue's current placement from the metadata leader, if that responds in time."""
+    async def locate(self, name: str, seconds: float) -> bool:
+        """Learn the queue's current placement from the metadata leader. Returns whether that responded in time."""
         with suppress(RaftqError):
             await self.current_queue(name, min(seconds, self.allow(REFRESH_SECONDS)))
+            return True
+        return False
 
     def refresh_soon(self, queue: str) -> None:
         """Refresh a cached queue in the background. That is frequent, so the node does not confirm it."""
