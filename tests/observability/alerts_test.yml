@@ -228,7 +228,7 @@ tests:
         alertname: RaftqStandbyBehind
         exp_alerts:
           - exp_labels: {severity: warning, job: raftq, queue: jobs}
-            exp_annotations: {summary: The standby of jobs is over a minute behind. Check raftq mirror --standby.}
+            exp_annotations: {summary: "The standby of jobs is over a minute behind, or has no copy. Check raftq mirror --standby."}
 
   # One archiver is stuck, one has stopped, and one has caught up after a gap.
   - interval: 1m

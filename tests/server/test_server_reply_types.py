@@ -21,6 +21,7 @@ from support.server_world import PEER_PORT
 from support.standby_world import Site, sync
 
 from raftq import AsyncClient, batch
+from raftq.backup.cluster import ClusterRequests
 from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.client.message_walk import MessageWalker
@@ -318,6 +319,10 @@ def use_standbys(world):
             await source.send("copy", b"m")
             await source.delete_queue("deleted")
             await sync(source, client)
+        [row] = await client.cluster.standbys()
+        group, queue = row["queue"]["partitions"][0]["group"], row["queue"]["id"]
+        request = ops.MEASURE_STANDBY(group=group, queue=queue, partition=0, ranges=[[0, 1]])
+        await ClusterRequests(client).call(request)
         await client.list_queues()
         await client.queue_stats()
         await client.describe_queue("copy")
