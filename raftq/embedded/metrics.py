@@ -105,31 +105,7 @@ class NodeCollector(Collector):
             "Client connections refused since the node started.",
             value=node.listener.refused,
         )
-        yield GaugeMetricFamily(
-            "raftq_node_directories_moved_aside",
-            "Replica directories that are no longer used, and are kept for the operator.",
-            value=len(moved_aside(node.environment.disk)),
-        )
-        yield GaugeMetricFamily(
-            "raftq_disk_free_bytes",
-            "Free bytes on the disk of the data directory.",
-            value=node.environment.disk.free_bytes(),
-        )
-        yield GaugeMetricFamily(
-            "raftq_disk_is_full",
-            "1 while the node refuses publishes for lack of space.",
-            value=any(group.log.is_full for group in node.host.groups.values()),
-        )
-        yield GaugeMetricFamily(
-            "raftq_log_leases",
-            "Log leases, by which audits and other readers keep parts of this node's logs.",
-            value=len(node.context.log_leases.describe()),
-        )
-        yield GaugeMetricFamily(
-            "raftq_log_leased_bytes",
-            "Size of the compacted files that stay on disk until a log lease ends.",
-            value=sum(group.log.listings.deferred_bytes for group in node.host.groups.values()),
-        )
+        yield from self._disk()
         yield CounterMetricFamily(
             "raftq_registry_lookups",
             "Lookups of a federated queue that this node served from its cluster's own records.",
@@ -156,6 +132,34 @@ class NodeCollector(Collector):
         yield self._refused_requests()
         yield from self._requests()
         yield from self._latencies()
+
+    def _disk(self) -> Iterator[Metric]:
+        node = self._node
+        yield GaugeMetricFamily(
+            "raftq_node_directories_moved_aside",
+            "Replica directories that are no longer used, and are kept for the operator.",
+            value=len(moved_aside(node.environment.disk)),
+        )
+        yield GaugeMetricFamily(
+            "raftq_disk_free_bytes",
+            "Free bytes on the disk of the data directory.",
+            value=node.environment.disk.free_bytes(),
+        )
+        yield GaugeMetricFamily(
+            "raftq_disk_is_full",
+            "1 while the node refuses publishes for lack of space.",
+            value=any(group.log.is_full for group in node.host.groups.values()),
+        )
+        yield GaugeMetricFamily(
+            "raftq_log_leases",
+            "Log leases, by which audits and other readers keep parts of this node's logs.",
+            value=len(node.context.log_leases.describe()),
+        )
+        yield GaugeMetricFamily(
+            "raftq_log_leased_bytes",
+            "Size of the compacted files that stay on disk until a log lease ends.",
+            value=sum(group.log.listings.deferred_bytes for group in node.host.groups.values()),
+        )
 
     def _members(self) -> Metric:
         """List the cluster's members. The label is not `node`, which a scrape of Kubernetes pods often sets."""

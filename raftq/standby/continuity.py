@@ -105,7 +105,10 @@ class StandbyMessages:
     async def check(
         self, read: BatchReader, partition: Partition, is_unbroken: Callable[[], Awaitable[bool]]
     ) -> None:
-        """Apply rule 1. `is_unbroken` asks the `PrimaryHistory`. Raises: Diverged, Unproven."""
+        """Check that the primary continues this partition (rule 1). Raises: Diverged, Unproven.
+
+        `is_unbroken` asks the `PrimaryHistory`.
+        """
 
         async def read_source(offsets: range) -> ops.BackedUpBatches:
             reply = await read(offsets)

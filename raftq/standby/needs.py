@@ -18,7 +18,7 @@ class CheckpointNeeds:
         self._number = PartitionNumber(partition.number)
         self._sizes = partition.sizes
         self.end = partition.next_offset
-        needed_from = min(partition.bounds.needed_from, self.end)
+        needed_from = partition.bounds.needed_from
         gone = partition.gone(needed_from, self.end)
         self._finished = union(((0, needed_from), *gone, *partition.bounds.lost))
         self._sampled_bytes = 0

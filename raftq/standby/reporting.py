@@ -5,9 +5,11 @@ for those that were down or have joined since.
 """
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
 from raftq.backup.cluster import ClusterRequests
+from raftq.errors import RaftqError
 from raftq.limits import SECOND
 from raftq.wire import operations as ops
 
@@ -37,7 +39,9 @@ class StandbyReporter:
         self._repeat_at = now + _REPEAT_MICROS
         sending = self._target.tell_all_nodes(ops.REPORT_STANDBYS(report=report), _SEND_SECONDS)
         if is_news:
-            await asyncio.wait([sending], timeout=_WAIT_SECONDS)
+            with suppress(TimeoutError, RaftqError):
+                async with asyncio.timeout(_WAIT_SECONDS):
+                    await asyncio.shield(sending)
 
     def _is_news(self, report: ops.StandbyReport) -> bool:
         if self._sent is None:

@@ -59,6 +59,13 @@ BackupOption = Annotated[
         "--backup", metavar="ID", help="One from `raftq backup list`; default: the newest."
     ),
 ]
+KeepDeadLetterQueueOption = Annotated[
+    bool,
+    typer.Option(
+        "--keep-dead-letter-queue",
+        help="Let a copy made with --as forward to the dead-letter queue of its live original.",
+    ),
+]
 KeepDueTimesOption = Annotated[
     bool,
     typer.Option(
@@ -296,13 +303,7 @@ def restore(
     skip_existing: Annotated[
         bool, typer.Option("--skip-existing", help="Leave out the queues that exist.")
     ] = False,
-    keep_dead_letter_queue: Annotated[
-        bool,
-        typer.Option(
-            "--keep-dead-letter-queue",
-            help="Let a copy made with --as forward to the dead-letter queue of its live original.",
-        ),
-    ] = False,
+    keep_dead_letter_queue: KeepDeadLetterQueueOption = False,
     keep_due_times: KeepDueTimesOption = False,
     accept_loss: AcceptLossOption = False,
     passphrase_file: PassphraseOption = None,
@@ -324,11 +325,7 @@ def restore(
     raftq backup restore /backups/raftq --queue orders --as orders-restored
     ```
     """
-    if new_names and len(new_names) != len(queue or ()):
-        raise typer.BadParameter("give one --as for each --queue")
-    if queue and len(set(queue)) < len(queue):
-        raise typer.BadParameter("a --queue is given twice")
-    names = dict(zip(queue, new_names or queue, strict=True)) if queue else None
+    names = _restored_names(queue or [], new_names)
     repository = _repository(destination, as_json=as_json)
     passphrase = possible_passphrases(passphrase_file)
     with suppress(Corrupted):  # An unknown backup is refused without waiting for a cluster.
@@ -367,6 +364,15 @@ def restore(
     result, manifest = with_client(ServerOptions(url, timeout), work)
     _warn_of_incomplete(manifest, as_json=as_json)
     _show_restored(result, url, as_json=as_json)
+
+
+def _restored_names(queues: list[str], new_names: list[str] | None) -> dict[str, str] | None:
+    """The new name of each --queue, or None to restore all."""
+    if new_names and len(new_names) != len(queues):
+        raise typer.BadParameter("give one --as for each --queue")
+    if len(set(queues)) < len(queues):
+        raise typer.BadParameter("a --queue is given twice")
+    return dict(zip(queues, new_names or queues, strict=True)) or None
 
 
 def _backup_to_restore(

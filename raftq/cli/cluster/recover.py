@@ -66,6 +66,12 @@ _SINGLE: Final = (
     "their old data directories are refused."
 )
 
+DataOption = Annotated[
+    Path,
+    typer.Option(
+        "--data", **DIRECTORY, help="Data directory of the surviving node, which must be stopped."
+    ),
+]
 GroupsOption = Annotated[
     list[int] | None,
     typer.Option("--group", min=1, help="A group that lost its majority; may be repeated."),
@@ -139,14 +145,7 @@ class _InspectedNode(NamedTuple):
 
 
 def recover(
-    data: Annotated[
-        Path,
-        typer.Option(
-            "--data",
-            **DIRECTORY,
-            help="Data directory of the surviving node, which must be stopped.",
-        ),
-    ],
+    data: DataOption,
     group: GroupsOption = None,
     everything: Annotated[
         bool, typer.Option("--all", help="The whole cluster: group 0, and all groups stored here.")

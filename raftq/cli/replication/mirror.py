@@ -152,13 +152,7 @@ def mirror(
             "--standby takes no --audit, --remove, --list or --allow-gaps; to end it, stop it and "
             "delete or promote its queues"
         )
-    if hold is not None and not remove:
-        raise typer.BadParameter("--hold needs --remove")
-    if show or hold is not None:
-        if to or target_queue:
-            raise typer.BadParameter("--list and --hold take no --to or --target-queue")
-    elif to is None and not remove:
-        raise typer.BadParameter("give --to, the cluster to copy to")
+    _check_target(to, target_queue, hold, shows=show, removes=remove)
     is_service = not (once or audit or remove or show or resend)
     if is_service:
         survive_hangup()
@@ -184,6 +178,19 @@ def mirror(
     else:
         copy = partial(_copy, allow_gaps=allow_gaps, once=once, as_json=as_json)
         loop.run(copy(sides, queue, target_queue, metrics))
+
+
+def _check_target(
+    to: str | None, target_queue: str | None, hold: str | None, *, shows: bool, removes: bool
+) -> None:
+    """Check that the options name a target exactly if the action needs one."""
+    if hold is not None and not removes:
+        raise typer.BadParameter("--hold needs --remove")
+    if shows or hold is not None:
+        if to or target_queue:
+            raise typer.BadParameter("--list and --hold take no --to or --target-queue")
+    elif to is None and not removes:
+        raise typer.BadParameter("give --to, the cluster to copy to")
 
 
 async def _copy(
