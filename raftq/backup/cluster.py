@@ -123,7 +123,9 @@ class ClusterRequests:
             data, page = await self._pages(ops.BACKUP_CATALOG(position=0))
         except ProtocolError as error:
             raise older_nodes.too_old(levels.BACKUPS.requirement) from error
-        self.history.note(page.get("history"), asked_at=asked_at, now=now())
+        self.history.note(
+            page.get("history"), asked_at=asked_at, now=now(), epoch=self._router.epoch
+        )
         return msgspec.json.decode(data, type=ops.Catalog), page["now"]
 
     async def users(self) -> bytes:

@@ -67,8 +67,15 @@ class PrimaryHistory:
 
     def continues(self, row: ops.StandbyStatus) -> bool:
         """Whether the primary had not gone back at the last catalog. False without a checkpoint."""
+        return self._has_checkpoint_since(row, self._source.history.unbroken_since)
+
+    def has_same_queue_ids(self, row: ops.StandbyStatus) -> bool:
+        """As `continues`, for the primary's list of queues alone."""
+        return self._has_checkpoint_since(row, self._source.history.queue_ids_since)
+
+    def _has_checkpoint_since(self, row: ops.StandbyStatus, time: int) -> bool:
         cut_at = row["cut_at"] - self.target_clock
-        return row["generation"] > 0 and self._source.history.unbroken_since <= cut_at
+        return row["generation"] > 0 and time <= cut_at
 
     async def continues_under(self, leader: Leadership, row: ops.StandbyStatus) -> bool:
         """As `continues`, for the log of a leader that may be newer than the last catalog."""

@@ -346,7 +346,7 @@ class StandbyQueues:
 
     def _may_delete(self, row: ops.StandbyStatus) -> bool:
         """Whether a deleted id is proven to be that of the standby's queue, or the standby has no copy to lose."""
-        return not row["generation"] or self._history.continues(row)
+        return not row["generation"] or self._history.has_same_queue_ids(row)
 
     async def _delete(self, row: ops.StandbyStatus) -> None:
         with suppress(QueueNotFound):

@@ -7,13 +7,14 @@ from functools import partial
 import pytest
 from support.backup_world import drain
 from support.kept_copies import churn, groups
-from support.standby_world import Sites, numbered, roll_back, states, sync
+from support.standby_world import Sites, following, numbered, roll_back, states, sync
 
 from raftq.backup.history import ClusterHistory
 from raftq.errors import QueueExists
 from raftq.host.tuning import Tuning
 from raftq.ids import NEVER
 from raftq.limits import SECOND
+from raftq.server.backup.history import HistoryReports
 from raftq.sim.operators import recovering
 from raftq.storage.sizes import Sizes
 
@@ -218,6 +219,55 @@ def test_a_reused_queue_id_is_not_taken_for_a_deletion(sites, is_created_again):
     sites.run(reuse)
 
 
+@pytest.fixture
+def older_primary(monkeypatch):
+    """Nodes before release 0.9.0 report no history."""
+    monkeypatch.setattr(HistoryReports, "report", lambda _: None)
+
+
+@pytest.mark.usefixtures("older_primary")
+def test_a_running_mirror_follows_the_deletions_of_an_older_primary(sites):
+    async def scenario(east, west):
+        await create_queues(east)
+        await east.send("q", b"old")
+        async with following(east, west) as mirror:
+            await asyncio.sleep(3)
+            await east.delete_queue("jobs")
+            await east.delete_queue("q", force=True)
+            await east.create_queue("q")
+            await east.send("q", b"new")
+            await asyncio.sleep(3)
+            assert not mirror.progress.problems
+        assert list(await states(west)) == ["q"]
+        await west.cluster.promote("q")
+        assert await drain(west, "q") == [b"new"]
+
+    sites.run(scenario)
+
+
+@pytest.mark.usefixtures("older_primary")
+def test_a_frozen_mirror_takes_no_id_of_an_older_primary_for_deleted_after_a_restore(sites):
+    async def create_lost(east):
+        await east.create_queue("lost")
+        await east.send("lost", b"m")
+
+    async def reuse(east):
+        await east.create_queue("temporary")
+        await east.delete_queue("temporary")
+
+    sites.run(create_queues)
+    earlier = restart_all(sites.east)
+    sites.run(create_lost, sites.east)
+    sites.start_mirror("*")
+    sites.east.run(5)
+    sites.machine.pause()
+    restart_all(sites.east, earlier)
+    sites.run(reuse, sites.east)
+    sites.machine.resume()
+    sites.east.run(40)
+    assert sites.run(states, sites.west)["lost"] == "standby"
+
+
 def report(unbroken, *, recovery=0, runs=(), members=()):
     return {"unbroken_us": unbroken, "recovery": recovery, "runs": runs, "members": members}
 
@@ -237,6 +287,6 @@ def report(unbroken, *, recovery=0, runs=(), members=()):
 )
 def test_reports_are_joined_only_if_nothing_can_lie_between_them(second, since):
     history = ClusterHistory()
-    history.note(report(20, members=[(7, 5)]), asked_at=99, now=100)
-    history.note(second, asked_at=199, now=200)
+    history.note(report(20, members=[(7, 5)]), asked_at=99, now=100, epoch=object())
+    history.note(second, asked_at=199, now=200, epoch=object())
     assert history.unbroken_since == since
