@@ -71,7 +71,11 @@ class StandbyReports:
 
         Returns the id of each one's cluster, by the queue's name.
         """
-        copied = {(row.source, row.source_queue) for row in metadata.standbys.values()}
+        copied = {
+            (row.source, row.source_queue)
+            for row in metadata.standbys.values()
+            if (queue := metadata.queue_by_id(row.queue)) and queue.state != "deleting"
+        }
         sources = {
             name: report["source"]
             for report in self._about(standbys)

@@ -6,6 +6,7 @@ the only copy of some messages gets `KEPT_RUN`, after which no mirror changes or
 """
 
 import asyncio
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, cast
 
@@ -222,14 +223,18 @@ class StandbyQueues:
             reply = await self._target.call_unless_full(request)
         self.rows[name] = reply["standby"]
 
-    async def report(self, catalog: ops.Catalog) -> list[str]:
+    async def report(
+        self, catalog: ops.Catalog, leaving: ops.StandbyStatus | None = None
+    ) -> list[str]:
         """Tell the target's nodes which selected queues have no standby, and which standbys are misplaced.
 
-        Returns the names of the misplaced ones.
+        The queue of `leaving` counts as missing whenever it has no standby. Returns the names of the misplaced ones.
         """
         chosen = self._selection.of(catalog)
         followed = []
         missing: dict[str, int] = {}
+        if leaving is not None:
+            missing[leaving["name"]] = leaving["source_queue"]
         for queue in chosen:
             row = self.row(queue)
             if row and (row["source"], row["source_queue"]) == (catalog["cluster"], queue["id"]):
@@ -302,12 +307,35 @@ class StandbyQueues:
     async def give_up(self, catalog: ops.Catalog, row: ops.StandbyStatus) -> None:
         """Delete a standby, and create it again at once, so that a promotion does not overlook its queue.
 
+        That includes a queue that the primary has deleted, because the other standbys' checkpoint is from before.
+
         Raises: CannotFollow.
         """
+        await self.report(catalog, leaving=row)  # The mirror may end between the two steps.
         await self._delete(row)
+        if row["generation"] and _was_deleted(catalog, row):
+            await self._create_placeholder(row)
         for queue in catalog["queues"]:
             if queue["id"] == row["source_queue"]:
                 await self.claim(catalog, queue)
+
+    async def _create_placeholder(self, row: ops.StandbyStatus) -> None:
+        """Create an empty standby of a deleted queue. `delete_removed` deletes it after the next checkpoint.
+
+        Raises: CannotFollow.
+        """
+        request = ops.CREATE_STANDBY(
+            name=row["name"],
+            config=_without_links(row["queue"]["config"]),
+            source=row["source"],
+            source_queue=row["source_queue"],
+            run=self._run,
+        )
+        try:
+            reply = await self._target.call_unless_full(request)
+        except (InvalidArgument, QueueExists) as error:
+            raise CannotFollow(str(error)) from error
+        self.rows[row["name"]] = reply["standby"]
 
     def ahead_of(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
         """The standbys with partitions that the primary has lost, or created after this catalog."""
@@ -368,8 +396,12 @@ def _was_deleted(catalog: ops.Catalog, row: ops.StandbyStatus) -> bool:
 
 def _config(queue: ops.CatalogQueue, links: dict[str, Any], partitions: int) -> ops.StoredConfig:
     """The configuration of a standby that has at most `partitions` yet, because it grows step by step."""
-    # The links are the options that name another queue.
-    own = {k: v for k, v in queue["config"].items() if k not in LINK_OPTIONS}
+    own = _without_links(queue["config"])
     if partitions < own.get("partitions", 1):
         own["partitions"] = partitions
-    return cast("ops.StoredConfig", own | links)
+    return cast("ops.StoredConfig", {**own, **links})
+
+
+def _without_links(config: Mapping[str, Any]) -> ops.StoredConfig:
+    """Leave out the options that name another queue."""
+    return cast("ops.StoredConfig", {k: v for k, v in config.items() if k not in LINK_OPTIONS})

@@ -13,6 +13,7 @@ from raftq.errors import InvalidArgument, StorageFull
 from raftq.host.tuning import Tuning
 from raftq.limits import KIB, MIB, SECOND
 from raftq.standby.metrics import StandbyCollector
+from raftq.standby.queues import StandbyQueues
 from raftq.storage.sizes import Sizes
 from raftq.wire import operations as ops
 
@@ -357,9 +358,60 @@ def test_the_standby_of_a_deleted_queue_makes_room_for_the_others():
         del traffic.waiting["a"]
         await traffic.send(east, "b", 0.6)
         async with following(east, west):
-            assert not await catch_up(west)
+            assert await catch_up(west) <= {"a"}
+        assert list(await states(west)) == ["b"]
         await traffic.check_promoted(west)
 
+    with small_standby() as sites:
+        sites.run(scenario)
+
+
+def test_a_promotion_misses_a_deleted_queue_that_was_given_up_before_the_next_checkpoint():
+    """Its messages went to another queue, whose last checkpoint does not have them."""
+
+    async def scenario(east, west):
+        traffic = Traffic()
+        await east.create_queue("a", partitions=2)
+        await east.create_queue("b")
+        await traffic.send(east, "a", 0.8)
+        await sync(east, west)
+        ids = await queue_ids(west)
+        await traffic.send(east, "b", 0.8)
+        await east.delete_queue("a", force=True)
+        async with following(east, west):
+            await watch(west, 60, lambda rows: rows[0]["queue"]["id"] != ids["a"])
+            await asyncio.sleep(0.3)
+        with pytest.raises(InvalidArgument, match="no complete copy of a"):
+            await west.cluster.promote("*")
+
+    with small_standby() as sites:
+        sites.run(scenario)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_promotion_misses_a_queue_whose_mirror_died_while_giving_it_up(monkeypatch, is_deleted):
+    delete = StandbyQueues._delete
+
+    async def delete_and_die(queues, row):
+        await delete(queues, row)
+        raise ConnectionAbortedError
+
+    async def scenario(east, west):
+        traffic = Traffic()
+        await east.create_queue("a")
+        await east.create_queue("b")
+        await traffic.send(east, "a", 0.8)
+        await sync(east, west)
+        await traffic.consume(east, "a")
+        await traffic.send(east, "b", 0.8)
+        if is_deleted:
+            await east.delete_queue("a")
+        with pytest.raises(ConnectionAbortedError):
+            await sync(east, west)
+        with pytest.raises(InvalidArgument, match="no copy of a"):
+            await west.cluster.promote("*")
+
+    monkeypatch.setattr(StandbyQueues, "_delete", delete_and_die)
     with small_standby() as sites:
         sites.run(scenario)
 
