@@ -415,3 +415,25 @@ def test_a_cluster_below_level_5_takes_any_loss_but_a_hole_in_a_log(is_log):
             assert await drain(client, "q") == bodies(range(14), range(16, 30))
 
     in_target(work, max_feature_level=4)
+
+
+def test_a_lost_message_can_be_sent_again_with_its_dedup_id():
+    repository = new_repository()
+
+    async def send_all(client):
+        return [await client.send("q", body(each), dedup_id=str(each)) for each in range(3)]
+
+    async def work(client):
+        await client.create_queue("q", dedup_window=3_600)
+        await send_all(client)
+        await create(client, repository)
+
+    async def then(client):
+        return [each.duplicate for each in await send_all(client)], await drain(client, "q")
+
+    with World("n1") as world:
+        run(world, work)
+    spoil(repository, 1)
+    _, (duplicates, delivered) = restored(repository, then, accept_loss=True)
+    assert duplicates == [True, False, True]
+    assert delivered == bodies([0, 2, 1])

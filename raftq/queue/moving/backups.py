@@ -113,7 +113,7 @@ def importable(
         offsets: The offsets of the batches that were saved with it.
         arrived: The subscriptions whose batch being forwarded is in the dead-letter queue's captured state.
         shift: Microseconds to add to its log times.
-        lost: Messages to discard if they are needed, as a recovery does.
+        lost: Messages to discard if they are needed, as a recovery does. Their dedup ids are forgotten.
 
     Raises: Corrupted if the state is another partition's, or needs other batches.
     """
@@ -147,6 +147,9 @@ def importable(
         losses.requeue_all(state, meta, partition, subscription)
     if lost:
         losses.discard(state, meta, partition, lost)
+        if partition.dedup:
+            # Otherwise a sender who replaces a lost message would be told that it is a duplicate.
+            partition.dedup = partition.dedup.without(lost)
     return _detached(state, partition, now)
 
 

@@ -29,6 +29,7 @@ from raftq.queue.structures import chunks
 from raftq.queue.structures.chunks import SnapshotChunks, Steps, array_head, batches
 from raftq.queue.structures.deferred import LazyChunks
 from raftq.queue.structures.pages import RecordPages
+from raftq.queue.structures.ranges import RangeSet
 
 _ID_BYTES: Final = len(NO_DEDUP)
 _OFFSET: Final = Struct("<Q")
@@ -176,6 +177,23 @@ class DedupIndex:
         batches = range(self._batches.end)
         batch = bisect_right(batches, serial, self._first_batch, key=self._end_of)
         return self._offset_of(known) if self._time_of(batch) > now - window else None
+
+    def without(self, offsets: RangeSet) -> "DedupIndex":
+        """Return a copy that lacks the ids of the messages at these offsets."""
+        copy = DedupIndex()
+        start = self._first
+        for batch in range(self._first_batch, self._batches.end):
+            stop = self._end_of(batch)
+            kept: dict[int, bytearray] = {}
+            for serial in range(start, stop):
+                [offset] = _OFFSET.unpack(self._offsets[serial])
+                if not offsets.overlaps(offset, offset + 1):
+                    kept[offset] = self._ids[serial]
+            if kept:
+                copy._append(self._time_of(batch), b"".join(kept.values()), kept)
+            start = stop
+        chunks.run(copy._build_table())
+        return copy
 
     def _append(self, time: int, ids: bytes, offsets: Iterable[int]) -> None:
         self._ids.extend(ids)
