@@ -71,7 +71,7 @@ async def create(
     """Back up the client's cluster. With `is_full`, nothing of an earlier backup is reused.
 
     A `passphrase` encrypts the users. `needs` says how many queues must be complete; with fewer, no
-    backup is made. Afterwards, `repository.marked` has the files that `verify` had found damaged.
+    backup is made. Afterwards, `repository.marked` has the files that were known to be damaged.
 
     Raises: RaftqError, OSError.
     """
@@ -84,11 +84,12 @@ async def create(
     lock = repository.lock("create", cluster.outside.clock.wall, cluster.outside.entropy.bits(64))
     # Read before locking: on a store that is down, the attempt to release the lock would double the wait.
     damaged = await offload(repository.damaged)
-    _report_marks(repository, damaged)
     uploads = Uploads(repository, damaged)
     try:
         await offload(lock.renew)
-        earlier = await offload(_earlier_pieces, repository, catalog["cluster"], damaged)
+        newest, unreadable = await offload(_newest, repository, catalog["cluster"])
+        _report_damage(repository, damaged, unreadable)
+        earlier = await offload(_earlier_pieces, repository, newest, damaged)
         run = _BackupRun(cluster, uploads, protector, {} if is_full else earlier, progress)
         return await run.under_backup_lease(lock, needs)
     finally:
@@ -96,27 +97,27 @@ async def create(
         await offload(lock.release)
 
 
-def _report_marks(repository: BackupRepository, damaged: set[str]) -> None:
-    """Report what `verify` has found. A backup that only repaired it would hide a failing store."""
-    repository.marked = [f"objects/{digest}" for digest in sorted(damaged)]
-    if damaged:
+def _report_damage(repository: BackupRepository, damaged: set[str], unreadable: list[str]) -> None:
+    """Report the marked objects and the unreadable backups. Only repairing them would hide a failing store."""
+    files = [f"objects/{digest}" for digest in sorted(damaged)]
+    files += [f"backups/{name}" for name in unreadable]
+    repository.marked = files
+    if files:
         repository.warnings.append(
-            f"`raftq backup verify` has found {counted(len(damaged), 'damaged file')} in "
-            f"{repository.store}: {abridged(repository.marked, _FILES_SHOWN)}. A new backup copies "
-            "again what it needs, but older ones may stay damaged; check the storage"
+            f"{repository.store} has {counted(len(files), 'damaged or missing file')}: "
+            f"{abridged(files, _FILES_SHOWN)}. A new backup copies again what it needs, but older "
+            "ones may stay damaged; check the storage"
         )
 
 
 def _earlier_pieces(
-    repository: BackupRepository, cluster: str, damaged: set[str]
+    repository: BackupRepository, manifest: Manifest | None, damaged: set[str]
 ) -> dict[Key, list[SavedPiece]]:
     """Return each partition's reusable pieces from the newest readable backup.
 
     They end before the first that is missing, of the wrong size or marked as damaged.
-
-    Raises: ClusterMismatch.
     """
-    if (manifest := _newest(repository, cluster)) is None:
+    if manifest is None:
         return {}
     sizes = {name: size for name, size in repository.sizes().items() if name not in damaged}
     return {
@@ -126,20 +127,22 @@ def _earlier_pieces(
     }
 
 
-def _newest(repository: BackupRepository, cluster: str) -> Manifest | None:
-    """The newest readable backup. Raises: ClusterMismatch."""
+def _newest(repository: BackupRepository, cluster: str) -> tuple[Manifest | None, list[str]]:
+    """The newest readable backup, and the ids of the later ones. Raises: ClusterMismatch."""
+    unreadable: list[str] = []
     for name in reversed(repository.backups()):
         try:
             manifest = repository.manifest(name)
         except Corrupted:
+            unreadable.append(name)
             continue
         if manifest.cluster != cluster:
             raise ClusterMismatch(
                 f"{repository.store} has the backups of another cluster; give each cluster its own "
                 "directory or prefix, also one that was restored from these backups or promoted"
             )
-        return manifest
-    return None
+        return manifest, unreadable
+    return None, unreadable
 
 
 def _place_last(repository: BackupRepository, manifest: Manifest) -> None:

@@ -2,8 +2,8 @@
 
 objects/DIGEST   immutable, and shared between backups
 backups/ID       a manifest; written last, so a backup without one does not exist
-damaged/DIGEST   empty; `verify` found that object damaged, so no backup may reuse it; a file with
-                 content is a mark that was cleared without the permission to delete
+damaged/DIGEST   empty; `verify` found that object damaged or missing, so no backup may reuse it; a file
+                 with content is a mark that was cleared without the permission to delete
 locks/KIND-N     the time at which a `create` or a `prune` was last known to run
 
 Files with other names are not raftq's, and are left alone.
@@ -47,7 +47,7 @@ class BackupRepository:
         self.warnings: list[str] = []
         """Warnings about lock files that could not be removed, and about the marks that `create` found."""
         self.marked: list[str] = []
-        """The files that `verify` had marked as damaged when the last `create` began."""
+        """The files that `verify` had marked when the last `create` began, and the manifests that it passed over."""
         self._uncorrectable: set[str] = set()
         self.corrected: dict[str, bytes] = {}
         """The right bytes of the files in which a read has corrected a bit, by their names."""

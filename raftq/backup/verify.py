@@ -39,7 +39,7 @@ class ObjectCheck(NamedTuple):
 def verify(
     repository: BackupRepository, manifest: Manifest, progress: Progress = no_progress
 ) -> None:
-    """Read the whole backup, on a loop of its own, and mark the damaged objects for the next backup.
+    """Read the whole backup, on a loop of its own, and mark the damaged or missing objects for the next backup.
 
     Raises: Corrupted, UnsupportedVersion, and what the store raises.
     """
@@ -66,7 +66,7 @@ def verify(
     if not failures:
         return
     try:
-        for digest in sorted(damaged & repository.objects()):
+        for digest in sorted(damaged):
             repository.store.write(f"damaged/{digest}", b"")
     except (RaftqError, OSError):
         raise _damage(manifest, failures, "`raftq backup create --full`") from None

@@ -437,3 +437,28 @@ def test_a_lost_message_can_be_sent_again_with_its_dedup_id():
     _, (duplicates, delivered) = restored(repository, then, accept_loss=True)
     assert duplicates == [True, False, True]
     assert delivered == bodies([0, 2, 1])
+
+
+@pytest.mark.parametrize("file", ["piece", "state", "manifest"])
+def test_the_next_backup_reports_a_missing_file_or_a_damaged_manifest(file):
+    repository = new_repository()
+
+    async def first(client):
+        await client.create_queue("q")
+        await client.send("q", body(0))
+        return await create(client, repository)
+
+    with World("n1") as world:
+        manifest = run(world, first)
+        if file == "manifest":
+            name = f"backups/{manifest.name}"
+            repository.store.files[name] = b""
+        else:
+            name = file_with(repository, body(0)) if file == "piece" else state_file(repository)
+            del repository.store.files[name]
+        with pytest.raises(Corrupted):
+            verify(repository, repository.manifest())
+        second = run(world, lambda client: create(client, repository))
+    assert repository.marked == [name]
+    assert name in repository.warnings[0]
+    verify(repository, second)

@@ -1,6 +1,7 @@
 """`raftq backup` with damaged files, on a real node and a real directory."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -31,8 +32,9 @@ def test_a_loss_is_listed_and_the_next_backup_reports_the_damage(tmp_path, run, 
         assert (result["lost_messages"], result["lost_backups"]) == (1, [newest["backup"]])
 
         created = run(*create, "--json")
-        assert f'"damaged_files": ["objects/{piece.name}"]' in created.stdout.replace('":[', '": [')
-        assert "has found 1 damaged file" in created.stderr
+        damaged = [f"objects/{piece.name}", f"backups/{newest['backup']}"]
+        assert json.loads(created.stdout)["damaged_files"] == damaged
+        assert "has 2 damaged or missing files" in created.stderr
 
     async def main():
         async with Processes(1, data=tmp_path) as processes, processes.client() as client:
@@ -43,6 +45,6 @@ def test_a_loss_is_listed_and_the_next_backup_reports_the_damage(tmp_path, run, 
             received = await client.receive("json", max_messages=9, wait=30)
             assert [each.body for each in received] == [b"first", b"third"]
             _, page = await processes.ask("n1", "/metrics")
-            assert b"\nraftq_backup_damaged_files_total 1.0\n" in page
+            assert b"\nraftq_backup_damaged_files_total 2.0\n" in page
 
     asyncio.run(main())
