@@ -15,6 +15,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Final
 
+from raftq import levels
 from raftq.backup.cluster import ClusterRequests
 from raftq.batch import DEDUP, Batch
 from raftq.client.message_walk import MessageStateRange, MessageWalker
@@ -154,9 +155,12 @@ class _PartitionResend:
         self._position = writer.first_sequence
         """The source's offset below which nothing is left to send."""
         self._used_ids: set[bytes] = set()
+        self._may_declare_gaps = False
+        """Whether a batch can leave out sequence numbers. Otherwise each gap waits for two commits."""
 
     async def run(self, offsets: range, result: ResentQueue) -> None:
         """Send those of the offsets that are still to be delivered, and count them in `result`."""
+        self._may_declare_gaps = await self._target.client.has(levels.SEQUENCE_GAPS)
         stretches = self._source.client.stretches(self._source.queue, self._partition, offsets)
         async with aclosing(stretches):
             async for stretch in stretches:
@@ -196,10 +200,12 @@ class _PartitionResend:
             )
         unsent = [(run, columns) for run, columns in parts if run.start >= self._position]
         for run, columns in unsent:
-            if run.start > self._position:
+            gap = run.start - self._position
+            if gap and not self._may_declare_gaps:
                 await self._writer.skip_to(run.start)
-            await self._writer.ready()
-            self._writer.write(columns)
+                gap = 0
+            await self._writer.ready(is_sparse=bool(gap))
+            self._writer.write(columns, gap=gap)
             self._position = run.stop
         return sum(len(run) for run, _ in unsent)
 

@@ -157,11 +157,11 @@ def test_a_log_with_indexed_keys_keeps_its_newer_values(run):
 def test_an_interrupted_run_is_continued(run, monkeypatch, stored_batches):
     write, writes = PartitionWriter.write, []
 
-    def failing(self, columns):
+    def failing(self, columns, **options):
         writes.append(columns)
         if len(writes) == stored_batches + 1:
             raise InterruptedError
-        write(self, columns)
+        write(self, columns, **options)
 
     async def scenario(east, west):
         await east.create_queue("q")
@@ -213,5 +213,36 @@ def test_a_queue_that_does_not_continue_its_source_gets_nothing(run):
         assert await resend(east, west, "grown") == [ResentQueue("grown", resent=8)]
         with pytest.raises(QueueNotFound):
             await resend(east, west, "misspelt")
+
+    run(scenario)
+
+
+def test_finished_messages_between_the_waiting_ones_cost_no_commits(run, monkeypatch):
+    async def scenario(east, west):
+        await east.create_queue("q")
+        await fail_over(east, west)
+        receipts = await east.send_many("q", numbered(200))
+        await east.cancel("q", receipts[::2], ready=True)
+        monkeypatch.delattr(PartitionWriter, "skip_to")
+        assert await resend(east, west, "q") == [ResentQueue("q", resent=100)]
+        assert await resend(east, west, "q") == [ResentQueue("q")]
+        assert await drain(west, "q") == numbered(200)[1::2]
+
+    run(scenario)
+
+
+def test_a_target_that_takes_no_declared_gaps_gets_the_same_messages(run, monkeypatch):
+    async def lacks(_client, _rule):
+        return False
+
+    async def scenario(east, west):
+        await east.create_queue("q")
+        await fail_over(east, west)
+        receipts = await east.send_many("q", numbered(6))
+        await east.cancel("q", receipts[::2], ready=True)
+        monkeypatch.setattr(ClusterClient, "has", lacks)
+        await resend(east, west, "q")
+        assert await resend(east, west, "q") == [ResentQueue("q")]
+        assert await drain(west, "q") == numbered(6)[1::2]
 
     run(scenario)
