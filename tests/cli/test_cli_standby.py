@@ -18,6 +18,7 @@ import pytest
 from raftq import Client
 from raftq.client.administration.standbys import Promotion
 from raftq.launcher.processes import Processes
+from raftq.standby.resending import ResentQueue
 
 PAGES = Path(__file__).parents[2] / "docs/operating"
 RUNBOOKS = "".join((PAGES / name).read_text() for name in ("standby.md", "switch-sites.md"))
@@ -231,3 +232,19 @@ def test_promote_prints_the_others_if_a_queue_has_no_copy(run, monkeypatch):
 )
 def test_contradictory_options_are_refused(run, arguments):
     assert run(*arguments, "--url", "raftq://127.0.0.1:1").exit_code == 2
+
+
+@pytest.mark.cluster
+def test_a_resend_says_how_to_keep_the_dead_letters(tmp_path, run, monkeypatch):
+    async def resend(*_):
+        return [ResentQueue("q", resent=1, dead=2)]
+
+    async def main():
+        async with Processes(1, data=tmp_path) as processes:
+            sides = "--from", processes.url, "--to", processes.url
+            return await asyncio.to_thread(run, "mirror", "q", "--resend", *sides)
+
+    monkeypatch.setattr("raftq.standby.resending.resend", resend)
+    result = asyncio.run(main())
+    assert result.exit_code == 0
+    assert "q has 2 dead letters that only the source has" in " ".join(result.stderr.split())

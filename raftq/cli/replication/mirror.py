@@ -254,6 +254,13 @@ async def _resend(
                 f"{counted(each.left_out, 'message')}; its writers must decide what to write again",
                 as_json=as_json,
             )
+        elif each.dead:
+            print_warning(
+                f"{each.name} has {counted(each.dead, 'dead letter')} that only the source has, and a "
+                "repetition can miss what you redrive there; to keep them, restore the queue from "
+                "the source's backup with --as, and redrive them in that copy",
+                as_json=as_json,
+            )
     if any(each.problem for each in results):
         raise typer.Exit(1)
 
