@@ -43,6 +43,10 @@ _KEPT: Final = (
     "the primary has lost messages that the standby has, or was restored from a backup; promote "
     "the standby to keep them, or delete it to copy the queue again"
 )
+_WITHOUT_QUEUE: Final = (
+    "the primary no longer has this queue, and the standby may have the only copy of its messages; "
+    "promote the standby to keep them, or delete it"
+)
 
 
 class StandbyQueues:
@@ -283,7 +287,26 @@ class StandbyQueues:
 
         rows = [row for row in self._ours(catalog) if row["source_queue"] not in staying]
         await at_most(_DELETES_AT_ONCE, map(settle, rows))
-        return problems
+        return problems | dict.fromkeys(self._left_without_queue(catalog), _WITHOUT_QUEUE)
+
+    def _left_without_queue(self, catalog: ops.Catalog) -> list[str]:
+        """The names of the standbys whose queue is gone, and that are kept or whose id is now another queue's.
+
+        No queue of the primary reports a problem for them.
+        """
+        names = {self._selection.target_name(each["name"]) for each in catalog["queues"]}
+        numbers = {each["id"] for each in catalog["queues"]}
+        found = []
+        for row in self.rows.values():
+            is_waiting = row["source"] == catalog["cluster"] and row["state"] in WAITING
+            is_selected = self._selection.names_target(row["name"])
+            if not is_waiting or not is_selected or row["name"] in names:
+                continue
+            # If the primary has not gone back, such a standby is another mirror's renamed copy.
+            is_id_reused = row["source_queue"] in numbers and not self._may_delete(row)
+            if row["run"] == KEPT_RUN or is_id_reused:
+                found.append(row["name"])
+        return found
 
     def removed(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
         """The standbys of deleted queues, which `delete_removed` deletes after the next checkpoint."""

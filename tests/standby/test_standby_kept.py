@@ -40,7 +40,10 @@ def test_deleting_a_queue_that_lost_messages_keeps_its_standby(sites, is_created
             with pytest.raises(QueueExists, match="has lost messages"):
                 await sync(east, west)
         else:
-            await sync(east, west)
+            with pytest.raises(
+                QueueExists, match=r"'q' is not followed: .* may have the only copy"
+            ):
+                await sync(east, west)
         await west.cluster.promote("*")
         assert await drain(west, "q") == numbered(3)
         assert await drain(west, "other") == [b"followed"]
@@ -48,6 +51,26 @@ def test_deleting_a_queue_that_lost_messages_keeps_its_standby(sites, is_created
     roll_back(sites, fill, go_on)
     sites.run(start_afresh)
     assert ("'q' is the copy of an earlier queue" in caplog.text) == is_created_again
+
+
+def test_the_standby_of_a_lost_queue_is_reported_while_another_has_its_id(sites):
+    async def fill(east, _):
+        await east.create_queue("q")
+
+    async def go_on(east, west):
+        await east.create_queue("lost")
+        await east.send("lost", b"m")
+        await sync(east, west)
+
+    async def reuse(east, west):
+        await east.create_queue("new")
+        with pytest.raises(QueueExists, match=r"'lost' is not followed: .* may have the only copy"):
+            await sync(east, west)
+        await west.cluster.promote("lost")
+        assert await drain(west, "lost") == [b"m"]
+
+    roll_back(sites, fill, go_on)
+    sites.run(reuse)
 
 
 def test_the_standby_of_a_lost_queue_outlasts_the_next_user_of_its_id(sites):
@@ -60,10 +83,12 @@ def test_the_standby_of_a_lost_queue_outlasts_the_next_user_of_its_id(sites):
         await sync(east, west)
 
     async def reuse(east, west):
-        await sync(east, west)
+        with pytest.raises(QueueExists, match=r"'lost' is not followed: .* may have the only copy"):
+            await sync(east, west)
         await east.create_queue("temporary")
         await east.delete_queue("temporary")
-        await sync(east, west)
+        with pytest.raises(QueueExists, match=r"'lost' is not followed: .* may have the only copy"):
+            await sync(east, west)
         await west.cluster.promote("lost")
         assert await drain(west, "lost") == [b"m"]
 
@@ -216,7 +241,8 @@ def test_the_standby_of_a_queue_that_lost_its_new_partitions_is_kept(sites):
             await sync(east, west)
         await east.delete_queue("q", force=True)
         await east.create_queue("other")
-        await sync(east, west)
+        with pytest.raises(QueueExists, match=r"'q' is not followed: .* may have the only copy"):
+            await sync(east, west)
         await west.cluster.promote("q")
         assert sorted(await drain(west, "q")) == numbered(8)
 
