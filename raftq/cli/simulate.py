@@ -34,6 +34,8 @@ CAMPAIGN_SEEDS = 200
 """A campaign of this many seeds without flags must cover every pair. Even the rarest comes up a few times."""
 FURTHER_SEEDS_MAX = 20
 """The most extra seeds that are run for missed pairs. About half of those chosen for a pair cover it."""
+_LONE_MODES = ("appends", "removal", "ageing", "failover", "programs", "copies")
+"""The flags that combine with no other."""
 
 KindsOption = Annotated[
     list[str] | None,
@@ -107,6 +109,12 @@ WithProgramsOption = Annotated[
     bool,
     typer.Option("--with-programs", help="Add those programs to the usual workloads and faults."),
 ]
+CopiesOption = Annotated[
+    bool,
+    typer.Option(
+        "--copies", help="Take backups and standbys from a primary that goes back in time."
+    ),
+]
 BugOption = Annotated[
     str | None,
     typer.Option(help="Plant this known bug and run the scenario that detects it."),
@@ -127,16 +135,13 @@ class _Campaign(NamedTuple):
     appends: bool
     removal: bool
     programs: bool = False
+    copies: bool = False
 
     def check(self) -> None:
         """Refuse flags that cannot be combined, such as those of the default mode with another mode."""
         flags = _flags(self.options) + ["--bug"] * (self.bug is not None)
         modes = [f"--{name}" for name in ("progress", "backups", "fleet") if getattr(self, name)]
-        alone = [
-            f"--{name}"
-            for name in ("appends", "removal", "ageing", "failover", "programs")
-            if getattr(self, name)
-        ]
+        alone = [f"--{name}" for name in _LONE_MODES if getattr(self, name)]
         if alone and (others := flags + modes + alone[1:]):
             raise typer.BadParameter(f"{alone[0]} does not combine with {others[0]}")
         if flags and self.progress:
@@ -154,7 +159,7 @@ class _Campaign(NamedTuple):
         A flag that changes what a seed draws may rule out some.
         """
         modes = (self.bug, self.backups, self.progress, self.fleet, self.failover, self.ageing)
-        workloads = (self.appends, self.removal, self.programs)
+        workloads = (self.appends, self.removal, self.programs, self.copies)
         is_restricted = any(modes) or any(workloads) or _flags(self.options)
         return seeds >= CAMPAIGN_SEEDS and not is_restricted
 
@@ -162,6 +167,7 @@ class _Campaign(NamedTuple):
         from raftq.sim.ageing.run import run_ageing  # noqa: PLC0415
         from raftq.sim.bugs import run_bug  # noqa: PLC0415
         from raftq.sim.checks.coverage import APPENDS, PIPELINE, REMOVAL  # noqa: PLC0415
+        from raftq.sim.copy_scenario import run_copies  # noqa: PLC0415
         from raftq.sim.failover import run_failover  # noqa: PLC0415
         from raftq.sim.fleet.run import run_fleet, with_fleet  # noqa: PLC0415
         from raftq.sim.program_scenario import run_programs  # noqa: PLC0415
@@ -175,6 +181,8 @@ class _Campaign(NamedTuple):
         table = self.options["table"]
         if self.ageing or self.programs:
             return (run_ageing if self.ageing else run_programs)(seed, table=table)
+        if self.copies:
+            return run_copies(seed, table=table)
         if self.progress:
             run = run_backups if self.backups else run_progress
             result = run(seed, self.conditions or draw_conditions(seed), table=table)
@@ -191,11 +199,7 @@ class _Campaign(NamedTuple):
 
     def command(self, seed: int) -> str:
         """The command that repeats one run."""
-        modes = [
-            f"--{name}"
-            for name in ("backups", "fleet", "failover", "ageing", "appends", "removal", "programs")
-            if getattr(self, name)
-        ]
+        modes = [f"--{name}" for name in ("backups", "fleet", *_LONE_MODES) if getattr(self, name)]
         command = " ".join([f"raftq simulate --seed {seed}", *modes])
         if self.bug is not None:
             return f"{command} --bug {self.bug}"
@@ -232,6 +236,7 @@ def simulate(
     removal: RemovalOption = False,
     programs: ProgramsOption = False,
     with_programs: WithProgramsOption = False,
+    copies: CopiesOption = False,
 ) -> None:
     """Run the real node and client code on simulated disks, networks and clocks.
 
@@ -276,15 +281,14 @@ def simulate(
     }
     fleet = fleet or (progress and conditions is None and not backups)
     progress = progress or conditions is not None
-    fixed = _read_conditions(conditions)
     campaign = _Campaign(
-        options, bug, backups, progress, fixed, fleet, failover, ageing, appends, removal, programs
-    )
+        options, bug, backups, progress, _read_conditions(conditions), fleet, failover=failover,
+        ageing=ageing, appends=appends, removal=removal, programs=programs, copies=copies,
+    )  # fmt: skip
     campaign.check()
     if lasting is not None:
-        _soak(lasting, first, jobs, campaign, as_json=as_json)
-        return
-    _run_seeds(range(first, first + seeds), jobs, campaign, as_json=as_json)
+        return _soak(lasting, first, jobs, campaign, as_json=as_json)
+    return _run_seeds(range(first, first + seeds), jobs, campaign, as_json=as_json)
 
 
 def _check_durations(seconds: float, lasting: float | None) -> None:

@@ -1,0 +1,296 @@
+"""Takes copies from a sick primary, and compares them with the clients' record: `raftq simulate --copies`.
+
+A run is a random sequence of episodes. Each has one theme, such as a rollback, and mixes the other events in.
+In the end every standby is promoted, and a backup is restored.
+"""
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
+from typing import Final
+
+from raftq.host.tuning import Tuning
+from raftq.limits import KIB, MIB
+from raftq.sim.copies.application import NAMES, RecordedApplication
+from raftq.sim.copies.archive import BackupArchive
+from raftq.sim.copies.primary import SickPrimary
+from raftq.sim.copies.record import ClientRecord, Findings
+from raftq.sim.copies.standby import StandbyOperator
+from raftq.sim.environment.entropy import generator
+from raftq.sim.environment.loop import SimLoop
+from raftq.sim.operators.site import SimSite
+from raftq.sim.run import SimResult, simulation, violations_of, wait_until
+from raftq.sim.workloads.side_load import watched
+from raftq.storage.sizes import Sizes
+
+_PRIMARY_NODES: Final = ("n1", "n2", "n3")
+_PRIMARY_GROUPS: Final = (1, 1, 2)
+_COPY_GROUPS: Final = 3
+"""More than the primary has, so that a copy can separate the queues of a transaction."""
+_SEED_STEP: Final = 1 << 32
+_EPISODES_PER_RUN: Final = 4
+_EPISODE_SECONDS_MAX: Final = 600
+
+_SIZES: Final = Sizes(
+    segment_bytes_first=16 * KIB,
+    segment_bytes_max=16 * KIB,
+    reserve_bytes=1 * MIB,
+    pressed_bytes=2 * MIB,
+)
+_TUNING: Final = Tuning(
+    snapshot_entries=20,
+    snapshot_bytes=64 * KIB,
+    retention_micros=300_000,
+    expire_micros=300_000,
+    live_batches=0,
+    log_entries=1,
+    sizes=_SIZES,
+)
+"""A group compacts after a few dozen entries, and past the messages that are still needed."""
+
+_SMALL_DISK_FREE_BYTES: Final = _SIZES.pressed_bytes + 300 * KIB
+_MAKING_ROOM_SECONDS: Final = 25
+"""A mirror waits for 20 s before it gives up a full standby's last copy."""
+_BACKLOG_STEP_BYTES: Final = 128 * KIB
+_BACKLOG_STEPS: Final = (6, 12, 12)
+"""A primary with that disk would accept the smaller backlog, but not the larger."""
+
+
+class CopyRun:
+    """The clusters and operators of one run, with a method for each episode."""
+
+    def __init__(self, loop: SimLoop, seed: int, *, accepts_loss: bool) -> None:
+        self.findings = Findings(loop)
+        self._loop = loop
+        self._choose = choose = generator(seed, "copies")
+        self._site_seeds = itertools.count(seed + _SEED_STEP, _SEED_STEP)
+        self._record = record = ClientRecord()
+        site = SimSite(loop, seed, _TUNING)
+        site.bootstrap(_PRIMARY_NODES, groups=choose.choice(_PRIMARY_GROUPS))
+        site.start(*site.nodes)
+        self._primary = SickPrimary(site, record, self.findings, choose)
+        self._application = RecordedApplication(site, record, self.findings, choose)
+        self._standby = StandbyOperator(
+            primary=site, standby=self._start_site(site), record=record, findings=self.findings
+        )
+        self._new_archive = partial(
+            BackupArchive,
+            site,
+            self._start_site,
+            record,
+            self.findings,
+            choose,
+            accepts_loss=accepts_loss,
+        )
+        self._archive = self._new_archive()
+
+    def _start_site(self, neighbour: SimSite | None = None) -> SimSite:
+        """Start an empty cluster of one node, on the network of `neighbour` or on its own."""
+        site = SimSite(self._loop, next(self._site_seeds), _TUNING)
+        if neighbour is not None:
+            site.fabric = neighbour.fabric
+        site.bootstrap(["w1"], groups=_COPY_GROUPS)
+        site.start(*site.nodes)
+        return site
+
+    async def play(self, episodes: "tuple[Episode, ...]") -> None:
+        await self._primary.settle()
+        await self._application.begin()
+        await self._standby.catch_up()
+        for episode in episodes:
+            self._loop.record(f"an episode begins: {episode.__name__}")
+            self.findings.counters["faults"] += 1
+            await episode(self)
+        await self._work()
+        if self._happens(0.7):
+            await self._standby.catch_up()
+        await self._standby.promote(NAMES)
+        await self._archive.back_up()
+        await self._archive.restore(is_latest=True)
+
+    def _happens(self, probability: float) -> bool:
+        return self._choose.random() < probability
+
+    async def _work(self) -> None:
+        await self._application.work(self._choose.randint(3, 10))
+
+    async def _move_on(self) -> None:
+        """Let the primary work, and probably finish and compact most of what the copies have."""
+        await self._work()
+        if self._happens(0.8):
+            await self._application.send_to_all(self._choose.randint(4, 12))
+            finish = self._choose.choice(
+                (self._application.finish_most, self._application.finish_all)
+            )
+            await finish()
+        if self._happens(0.8):
+            await self._application.cause_compaction()
+
+    async def _restart(self) -> None:
+        self._standby.expectations.note_restart()
+        await self._primary.restart()
+
+    async def _catch_up(self) -> None:
+        """Let the mirror catch up. The standbys that it leaves are usually promoted, as its problem advises."""
+        left = await self._standby.catch_up()
+        if self._happens(0.4):
+            await self._standby.promote(NAMES)
+        elif left and self._happens(0.7):
+            await self._standby.promote(left)
+
+    # --- Episodes ------------------------------------------------------------------------------
+
+    async def stopped_mirror(self) -> None:
+        """The mirror misses a compaction, and perhaps a restart."""
+        await self._work()
+        await self._application.send_to_all(1)
+        await self._standby.catch_up()
+        self._standby.stop_mirror()
+        if self._happens(0.4):
+            await self._restart()
+        await self._move_on()
+        await self._catch_up()
+
+    async def restart(self) -> None:
+        """The primary restarts while the mirror runs."""
+        await self._standby.catch_up()
+        await self._work()
+        await self._restart()
+        await self._move_on()
+        await self._catch_up()
+
+    async def rollback(self) -> None:
+        await self._lose_time(self._primary.rollback())
+
+    async def group_recovery(self) -> None:
+        await self._lose_time(self._primary.group_recovery())
+
+    async def cluster_recovery(self) -> None:
+        await self._lose_time(self._recovering_cluster())
+
+    @asynccontextmanager
+    async def _recovering_cluster(self) -> AsyncIterator[None]:
+        async with self._primary.cluster_recovery():
+            yield
+        self._standby.expectations.note_new_cluster()
+        self._archive = self._new_archive()  # The cluster has a new id, and so needs a new store.
+
+    async def _lose_time(self, way_back: AbstractAsyncContextManager[None]) -> None:
+        """Copy a time that the primary then loses, and copy again once it has reused the offsets and ids."""
+        async with way_back:
+            self._standby.expectations.note_restart()  # Each way back begins by stopping nodes.
+            await self._work()
+            if self._happens(0.7):
+                await self._application.send_to_all(self._choose.randint(2, 6))
+            if self._happens(0.5):
+                await self._archive.back_up()
+            if self._happens(0.8):
+                await self._standby.catch_up()
+            if self._happens(0.7):
+                self._standby.stop_mirror()
+            if self._happens(0.2):
+                await self._work()
+        await self._move_on()
+        await self._catch_up()
+        if self._happens(0.4):
+            await self._archive.back_up()
+            await self._archive.restore(is_latest=True)
+
+    async def full_standby(self) -> None:
+        """A backlog outgrows the standby's disk, and then the primary's consumers drain it."""
+        await self._work()
+        await self._standby.catch_up()
+        with self._standby.small_disk(_SMALL_DISK_FREE_BYTES):
+            name = await self._send_backlog()
+            if self._happens(0.25):
+                await self._standby.promote([name])
+            self._standby.expectations.allow_giving_up()
+            await self._application.drain(name)
+            await self._work()
+            await self._standby.catch_up()
+        if self._happens(0.5):
+            await self._standby.promote(NAMES)
+
+    async def lost_backlog(self) -> None:
+        """The primary loses a backlog that has filled the standby, which must not make room by dropping it."""
+        way_back = self._choose.choice((self._primary.rollback, self._primary.group_recovery))
+        await self._standby.catch_up()
+        with self._standby.small_disk(_SMALL_DISK_FREE_BYTES):
+            async with way_back():
+                self._standby.expectations.note_restart()
+                await self._application.send_to_all(1)
+                await self._standby.catch_up()
+                await self._send_backlog()
+            self._standby.expectations.allow_giving_up()
+            await self._move_on()
+            self._standby.start_mirror()
+            await asyncio.sleep(_MAKING_ROOM_SECONDS)
+        await self._catch_up()
+
+    async def _send_backlog(self) -> str:
+        """Fill one queue in steps, between which the mirror copies. Return its name."""
+        name = self._choose.choice(sorted(self._record.present))
+        for _ in range(self._choose.choice(_BACKLOG_STEPS)):
+            await self._application.send_backlog(name, _BACKLOG_STEP_BYTES)
+            await asyncio.sleep(self._choose.random())
+        return name
+
+    async def damaged_backup(self) -> None:
+        """A file is damaged among several backups, which share it."""
+        await self._work()
+        await self._archive.back_up()
+        for name in self._record.present:
+            if self._happens(0.5):
+                await self._application.drain(name)
+        await self._work()
+        await self._archive.back_up()
+        self._archive.damage_file()
+        if self._happens(0.3):
+            await self._work()
+            await self._archive.back_up()
+        await self._archive.restore(is_latest=self._happens(0.7))
+
+
+Episode = Callable[[CopyRun], Awaitable[None]]
+
+EPISODES: Final[dict[Episode, int]] = {
+    CopyRun.stopped_mirror: 2,
+    CopyRun.restart: 1,
+    CopyRun.rollback: 3,
+    CopyRun.group_recovery: 3,
+    CopyRun.cluster_recovery: 1,
+    CopyRun.full_standby: 1,
+    CopyRun.lost_backlog: 1,
+    CopyRun.damaged_backup: 2,
+}
+"""Each episode and its weight."""
+
+
+def run_copies(
+    seed: int,
+    episodes: tuple[Episode, ...] | None = None,
+    *,
+    accepts_loss: bool = True,
+    table: bool = False,
+) -> SimResult:
+    """Run one seed, by default with episodes that it draws. The result has the first violation of each rule.
+
+    Without `accepts_loss`, no restore uses that option, which release 0.8.0 lacks.
+    """
+    if episodes is None:
+        choose = generator(seed, "episodes")
+        episodes = tuple(
+            choose.choices(list(EPISODES), list(EPISODES.values()), k=_EPISODES_PER_RUN)
+        )
+    with simulation(seed, table=table) as loop:
+        run = CopyRun(loop, seed, accepts_loss=accepts_loss)
+        playing = watched(loop.create_task(run.play(episodes)))
+        seconds = _EPISODE_SECONDS_MAX * (len(episodes) + 1)
+        fatal = violations_of(
+            loop, partial(wait_until, loop, "the episodes", seconds, playing.done)
+        )
+        violations = [*run.findings.violations.values(), *fatal]
+        counters = dict(sorted(run.findings.counters.items()))
+        return SimResult.of(loop, seed, len(_PRIMARY_NODES), violations, counters)

@@ -1,0 +1,162 @@
+"""Copies of a sick primary keep their guarantees, and the run finds the planted bugs that break them.
+
+`tests/compat/test_compat_copies.py` runs a release with real ones.
+"""
+
+import asyncio
+
+import pytest
+
+from raftq.backup import saving
+from raftq.backup.cluster import ClusterRequests
+from raftq.backup.damage import PartitionDamage, RestoreLosses
+from raftq.errors import StorageFull
+from raftq.queue.moving import backups
+from raftq.sim.copies.expectations import ExpectedStandby
+from raftq.sim.copies.record import RecordedMessage, RecordedQueue
+from raftq.sim.copy_scenario import CopyRun, run_copies
+from raftq.standby.continuity import PrimaryHistory, StandbyMessages
+from raftq.standby.mirror import StandbyMirror
+from raftq.standby.placement import StandbyPlacement
+from raftq.standby.queues import StandbyQueues
+
+SEEDS_MAX = 150
+
+pytestmark = pytest.mark.simulation
+
+
+@pytest.mark.parametrize(
+    "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 61))]
+)
+def test_a_seed_is_clean(seed):
+    result = run_copies(seed)
+    assert result.violations == ()
+    assert result.counters["operations"]
+    assert result.counters["backups"]
+
+
+def test_a_seed_repeats_its_run():
+    episodes = (CopyRun.rollback,)
+    assert run_copies(1, episodes).trace_hash == run_copies(1, episodes, table=True).trace_hash
+
+
+def queue_with(state):
+    return RecordedQueue(serial=1, group=1, messages={0: RecordedMessage(b"order", state)})
+
+
+@pytest.mark.parametrize(
+    ("has_restarted", "has_stopped", "present", "may_be_left"),
+    [
+        (True, True, queue_with("acked"), True),
+        (True, True, None, True),
+        (True, True, queue_with("ready"), False),
+        (True, False, queue_with("acked"), False),
+        (False, True, queue_with("acked"), False),
+    ],
+)
+def test_a_primary_that_never_went_back_excuses_one_case(
+    has_restarted, has_stopped, present, may_be_left
+):
+    expected = ExpectedStandby(
+        [queue_with("ready")], has_primary_restarted=has_restarted, has_mirror_stopped=has_stopped
+    )
+    assert expected.may_be_left(present) == may_be_left
+
+
+def assert_is_found(rule, *episodes):
+    results = (run_copies(seed, episodes) for seed in range(1, SEEDS_MAX))
+    assert any(text.startswith(rule) for result in results for text in result.violations)
+
+
+async def do_nothing(*_, **__):
+    pass
+
+
+def test_a_standby_that_is_never_compared_is_found(monkeypatch):
+    monkeypatch.setattr(StandbyMessages, "check", do_nothing)
+    assert_is_found("wrong standby", CopyRun.group_recovery)
+
+
+def test_a_false_proof_that_overwrites_an_only_copy_is_found(monkeypatch):
+    monkeypatch.setattr(PrimaryHistory, "continues", lambda *_: True)
+    assert_is_found("only copy overwritten", CopyRun.group_recovery)
+
+
+def test_a_mirror_that_deletes_what_it_should_keep_is_found(monkeypatch):
+    monkeypatch.setattr(StandbyQueues, "keep", StandbyQueues._delete)
+    assert_is_found("only copy deleted", CopyRun.rollback)
+
+
+def test_a_mirror_that_accepts_no_proof_is_found(monkeypatch):
+    monkeypatch.setattr(PrimaryHistory, "continues", lambda *_: False)
+    assert_is_found("needless stop", CopyRun.stopped_mirror)
+
+
+def test_a_mirror_that_stops_without_a_reason_is_found(monkeypatch):
+    monkeypatch.setattr(StandbyMirror, "run", lambda _: asyncio.Event().wait())
+    assert_is_found("silent stop")
+
+
+def test_a_mirror_that_follows_no_deletion_is_found(monkeypatch):
+    monkeypatch.setattr(StandbyQueues, "_delete", do_nothing)
+    assert_is_found("standby outlives queue", CopyRun.restart)
+
+
+def test_a_mirror_that_never_recovers_from_a_full_disk_is_found(monkeypatch):
+    call = ClusterRequests.call
+
+    async def call_until_full(*arguments, **options):
+        try:
+            return await call(*arguments, **options)
+        except StorageFull:
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(ClusterRequests, "call", call_until_full)
+    assert_is_found("full standby stuck", CopyRun.full_standby)
+
+
+def test_standbys_that_are_placed_apart_are_found(monkeypatch):
+    monkeypatch.setattr(StandbyPlacement, "_usual_group", lambda *_: 0)
+    assert_is_found("split transaction", CopyRun.restart)
+
+
+def test_a_backup_that_reuses_lost_messages_is_found(monkeypatch):
+    async def prove_all(_read, _partition, _copy, stop):
+        return stop
+
+    monkeypatch.setattr(saving, "proven_end", prove_all)
+    assert_is_found("wrong restore", CopyRun.group_recovery)
+
+
+def test_a_restore_that_demands_every_file_is_found(monkeypatch):
+    monkeypatch.setattr(PartitionDamage, "has_loss", True)
+    assert_is_found("needless refusal", CopyRun.damaged_backup)
+
+
+def test_a_loss_that_is_not_listed_is_found(monkeypatch):
+    monkeypatch.setattr(PartitionDamage, "has_loss", False)
+    assert_is_found("wrong restore", CopyRun.damaged_backup)
+
+
+def test_a_listed_loss_of_an_intact_message_is_found(monkeypatch):
+    add_loss = RestoreLosses.add_loss
+
+    def add_more(losses, damage):
+        damage.lost = [(start, stop + 1) for start, stop in damage.lost]
+        add_loss(losses, damage)
+
+    monkeypatch.setattr(RestoreLosses, "add_loss", add_more)
+    assert_is_found("needless loss", CopyRun.damaged_backup)
+
+
+def test_a_hold_that_survives_a_restore_is_found(monkeypatch):
+    detached = backups._detached
+
+    def keep_holds(state, partition, now):
+        holds = dict(partition.holds)
+        result = detached(state, partition, now)
+        partition.holds.update(holds)
+        return result
+
+    monkeypatch.setattr(backups, "_detached", keep_holds)
+    assert_is_found("hold survives")
