@@ -4,7 +4,7 @@ A standby frees old messages only once it has a newer checkpoint, so it must hav
 
 Rules:
 
-1. The mirror usually copies every batch that the primary retains. If that takes more than a small share of the
+1. The mirror usually copies every batch that the primary retains. If that takes more than a share of the
    standby's room, it copies only what the next checkpoint needs (`needs.py`), until that is committed.
 2. A standby that refuses even that is full. It keeps its checkpoint, and the mirror tries again.
 3. A checkpoint is given up only if that makes room: the standby stores at least as many bytes that the primary has
@@ -26,6 +26,8 @@ from raftq.wire import operations as ops
 
 _ROOM_DIVISOR: Final = 16
 """Batches that no checkpoint needs stay until the next one, so they may take only this share of the room."""
+_AMPLE_ROOM_BYTES: Final = 1_024 * MIB
+"""They may take half of the room beyond this. Readers and audits of a promoted queue would miss them."""
 _CONCURRENT_ROOM_BYTES_MIN: Final = 128 * MIB
 """Twice what the mirror can have in flight. A node's free space does not show those batches yet."""
 _PATIENCE_MICROS: Final = 20 * SECOND
@@ -46,6 +48,11 @@ class SpaceBalance(NamedTuple):
     finished_bytes: int
     is_wanted: bool = True
     """False if the primary has deleted the queue."""
+
+
+def unchecked_bytes_max(room_bytes: int) -> int:
+    """How much the mirror copies for one checkpoint before it asks which batches are needed (rule 1)."""
+    return max(room_bytes // _ROOM_DIVISOR, (room_bytes - _AMPLE_ROOM_BYTES) // 2)
 
 
 class StandbySpace:
@@ -104,7 +111,7 @@ class StandbySpace:
         Raises: ShortOfSpace.
         """
         self._unchecked_bytes += size
-        if room_bytes is not None and self._unchecked_bytes > room_bytes // _ROOM_DIVISOR:
+        if room_bytes is not None and self._unchecked_bytes > unchecked_bytes_max(room_bytes):
             self.is_short = True
         if self.is_short:
             raise ShortOfSpace

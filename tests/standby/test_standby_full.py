@@ -14,6 +14,7 @@ from raftq.host.tuning import Tuning
 from raftq.limits import KIB, MIB, SECOND
 from raftq.standby.metrics import StandbyCollector
 from raftq.standby.queues import StandbyQueues
+from raftq.standby.space import unchecked_bytes_max
 from raftq.storage.sizes import Sizes
 from raftq.wire import operations as ops
 
@@ -460,3 +461,11 @@ def test_a_follower_with_a_smaller_disk_is_not_overrun():
         sites.run(scenario)
         for machine in sites.west.machines.values():
             assert machine.disk.free_bytes() > TUNING.sizes.reserve_bytes // 2
+
+
+@pytest.mark.parametrize(
+    ("room_mib", "update_mib", "is_short"),
+    [(160, 10, False), (160, 11, True), (10_240, 3_000, False), (10_240, 5_000, True)],
+)
+def test_a_standby_with_ample_room_gets_the_finished_messages_too(room_mib, update_mib, is_short):
+    assert (update_mib * MIB > unchecked_bytes_max(room_mib * MIB)) == is_short
