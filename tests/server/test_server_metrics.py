@@ -21,6 +21,8 @@ from raftq.metadata import CreateQueue, PartitionReady, encode
 from raftq.queue.commands import encode_configure
 from raftq.queue.config import QueueConfig
 from raftq.server.stats import queue_metrics
+from raftq.standby.metrics import StandbyCollector
+from raftq.standby.progress import StandbyProgress
 
 ROOT = Path(__file__).resolve().parents[2]
 ALERTS = ROOT / "deploy/prometheus/alerts.yml"
@@ -181,6 +183,7 @@ def page():
 )
 def test_every_metric_that_is_mentioned_exists(page, path):
     page += generate_latest(ArchiveCollector(ArchiveStats(int))).decode()
+    page += generate_latest(StandbyCollector(StandbyProgress(int))).decode()
     names = re.compile(r"raftq_\w+")
     assert set(names.findall(path.read_text())) - set(names.findall(page)) == set()
 
