@@ -11,6 +11,7 @@ consumer  receives a worker's flows, without using its job slots
 leases    keeps received flows in flight
 runner    runs one flow as far as it can go
 sending   enqueues one step, exactly once
+exposure  finds an encrypted task in a flow whose queue or logs are plain
 records   reads the results of a wide step in one pass
 endings   decides whether a member has succeeded
 successes copies successes to the journal, also those of dead flows

@@ -190,6 +190,6 @@ async def _provide(
 def unencrypted(holder: str, queue: str) -> InvalidArgument:
     """Return the error for an unencrypted queue of flows or journal that would get encrypted data (rule 2)."""
     return InvalidArgument(
-        f"{holder!r} was created without encryption, but the queue {queue!r} is encrypted; once no "
-        f"flow is left, delete {FLOWS_QUEUE} and {JOURNAL_LOG}, or use another queue_prefix"
+        f"{holder!r} was created without encryption, but the queue {queue!r} is encrypted; "
+        "`raftq worker --check` says how to replace it, or use another queue_prefix"
     )

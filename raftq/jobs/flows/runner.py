@@ -55,7 +55,6 @@ from raftq.jobs.flows.endings import (
     without_outcome,
 )
 from raftq.jobs.flows.leases import FlowLease, Requeue
-from raftq.jobs.flows.queues import unencrypted
 from raftq.jobs.flows.records import StepRecords
 from raftq.jobs.flows.sending import CannotSend, FlowCalls, SentPart, TargetQueues, Unsent
 from raftq.jobs.flows.successes import READS_AT_ONCE, append_successes, record_unplaced_successes
@@ -173,6 +172,8 @@ class FlowRunner:
         """
         self._records.end()
         await self._journal.read()
+        if await self._services.targets.exposure.of_flow(self._plan, self._journal.log):
+            return
         # `death` is the record of the flow's failure.
         if self._journal.state.death is None and (members := self.members()):
             await self._record_ended(self._plan.step_of(members[0].number))
@@ -231,6 +232,8 @@ class FlowRunner:
 
     async def _work_on(self, step: int, members: range) -> None:
         """Send the step, or else wait for some of it. Raises: _FlowFailed."""
+        if problem := await self._services.targets.exposure.of_flow(self._plan, self._journal.log):
+            raise _FlowFailed(problem)
         if self._journal.state.unsent(members):
             await self._send(step, members)
             if not self._journal.state.unsent(members) and (sent := self.members()):
@@ -240,9 +243,6 @@ class FlowRunner:
 
     async def _send(self, step: int, members: range) -> None:
         journal = self._journal
-        if self._plan.encrypted_queues and not journal.log.config.get("encrypted"):
-            queue = journal.application.prefix + self._plan.encrypted_queues[0]
-            raise _FlowFailed(str(unencrypted(journal.log.name, queue)))
         if journal.state.retries:
             # A retry must not repeat a call that has succeeded where the journal could not see it.
             unsent = journal.state.unsent(members)

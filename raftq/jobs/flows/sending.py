@@ -46,6 +46,7 @@ from raftq.jobs.core.log_access import CachedPermission
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues, takes_delays
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.failure import Failure, with_failure
+from raftq.jobs.flows.exposure import ExposureCheck
 from raftq.jobs.flows.leases import FlowLease
 from raftq.jobs.flows.planning import lacks_window, outgoing_of
 from raftq.jobs.on_failure import call_bytes_max
@@ -95,6 +96,7 @@ class TargetQueues:
 
     def __init__(self, client: BaseClient[Any], queues: TaskQueues, tasks: TaskRegistry) -> None:
         self.queues = queues
+        self.exposure = ExposureCheck(client, queues.settings, tasks)
         self._client = client
         self._tasks = tasks
         self._grants: dict[str, CachedPermission] = {}
@@ -306,6 +308,10 @@ class FlowCalls:
         """Send the `on_failure` call for the flow's current failure, at least once, as for a task."""
         planned = self._plan.on_failure
         assert planned is not None
+        if problem := await self._targets.exposure.of_calls(
+            [planned], self._plan, self._journal.log
+        ):
+            raise CannotSend(problem)
         queues = await self._targets.check([planned.queue], self._plan)
         await self._targets.count_fitting(queues[planned.queue], [planned])
         death = f"{planned.call.id}/{self._journal.state.retries}"

@@ -102,6 +102,8 @@ class DeadFlows:
 
     async def _check_flow(self, journal_log: QueueSummary, message: BaseMessage) -> None:
         plan = decode_plan(message.body)
+        if await self._targets.exposure.of_flow(plan, journal_log):
+            return
         flow = JobId.of(decode(message.body), message)
         journal = FlowJournal(self._client, self._application, journal_log, flow)
         await journal.read()
