@@ -21,7 +21,9 @@ Listing and finding
     situation    reads one job's progress, pending abort and failing line of code
     schedules    finds each schedule's last and next run
     job_queues   tells which queues may have jobs, and which lack a worker
+    ownership    tells which application a queue belongs to, and so which records may name it
 Changing jobs
+    grants       checks an action's grants before its first write
     job_actions  retries and cancels jobs
     run_now      makes waiting jobs ready
     aborting     aborts a job or a flow that a tool has found

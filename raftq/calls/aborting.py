@@ -3,14 +3,23 @@
 A flow (a workflow of several jobs) is aborted by `flows.abort`, and a single call of a task by `aborts`.
 """
 
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
-from raftq.calls.aborts import ABORTABLE, WAIT_SECONDS, AbortState, abort, abort_log
-from raftq.calls.flows.abort import abort_flow
+from raftq.calls.aborts import (
+    ABORTABLE,
+    WAIT_SECONDS,
+    AbortState,
+    abort,
+    abort_log,
+    grants_to_abort,
+)
+from raftq.calls.flows.abort import abort_flow, grants_to_abort_flow
 from raftq.calls.flows.journal import FlowJournal
 from raftq.calls.flows.plan import NewerPlan, decode_plan, is_flow
 from raftq.calls.format import MalformedTask
+from raftq.calls.grants import NeededGrant, require_grants
 from raftq.calls.job_logs import JobRef, find_application
 from raftq.calls.seen import SeenJob
 from raftq.client.client import BaseClient
@@ -33,3 +42,25 @@ async def abort_job(
             raise InvalidArgument(str(error)) from None
     log = abort_log(client, await find_application(client, job.place.queue))
     return await abort(log, JobRef.of_seen(job), job.held.receipt, seconds=seconds)
+
+
+async def check_aborts(client: BaseClient[Any], jobs: Iterable[SeenJob]) -> None:
+    """Refuse before the first of several aborts if any would be refused. Raises: RaftqError."""
+    needed = []
+    for job in jobs:
+        if job.state in ABORTABLE:
+            needed += await _grants_for(client, job)
+    await require_grants(client, "aborting these jobs", needed)
+
+
+async def _grants_for(client: BaseClient[Any], job: SeenJob) -> list[NeededGrant]:
+    queue = job.place.queue
+    if is_flow(queue, job.call.task):
+        try:
+            with suppress(MalformedTask):
+                plan = decode_plan(job.held.message.body)
+                return await grants_to_abort_flow(await FlowJournal.open(client, job.id), plan)
+        except NewerPlan as error:
+            raise InvalidArgument(str(error)) from None
+    log = abort_log(client, await find_application(client, queue))
+    return await grants_to_abort(log, queue, is_running=job.state == "running")

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any, Final, Literal
 
 from raftq.backoff import Backoff
+from raftq.calls.grants import NeededGrant, current_user, require_grants
 from raftq.calls.job_logs import ApplicationInfo, JobLog, JobRecord, JobRef
 from raftq.calls.log_names import ABORTS_LOG
 from raftq.calls.seen import WAITING
@@ -17,6 +18,7 @@ from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
 from raftq.endings import CANCELLED, TTL_EXPIRED
 from raftq.errors import Conflict, RaftqError
+from raftq.partial_effects import after_effect
 
 AbortState = Literal["cancelled", "requested", "ended"]
 """A "requested" job may still be running. An "ended" one has succeeded, died or expired first."""
@@ -50,13 +52,26 @@ async def abort(
                 await _store_request(log, job)
         return "cancelled"
     await _store_request(log, job)
-    with suppress(TimeoutError):
+    with after_effect(), suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             return await _wait_for_end(client, queue, receipt)
     return "requested"
 
 
+async def grants_to_abort(log: AbortLog, queue: str, *, is_running: bool) -> list[NeededGrant]:
+    """Return the grants that `abort` uses for an unfinished job of this queue. Raises: RaftqError."""
+    needed = [NeededGrant("send", queue), NeededGrant("receive", queue)]
+    if not is_running:
+        return needed
+    user = await current_user(log.client)
+    if user.may("send", log.name) and not user.may("manage", log.name) and not await log.find():
+        raise log.creation_denied(await log.client.get_queue(queue))
+    return [*needed, NeededGrant("send", log.name)]
+
+
 async def _store_request(log: AbortLog, job: JobRef) -> None:
+    # A user who may create the log and not write to it would leave an empty one.
+    await require_grants(log.client, "aborting a running job", [NeededGrant("send", log.name)])
     found = await log.provide(await log.client.get_queue(job.place.queue))
     version = None
     while True:

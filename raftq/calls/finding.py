@@ -7,15 +7,19 @@ Rules:
 1. An id is `queue:partition:offset:token`. The message at that position is the job only if it has the same
    token, because positions are reused.
 2. While a job's queue exists, reading its record needs the receive permission on that queue and on the log.
+3. A record counts only if its log belongs to the application of the job's queue.
 """
 
 from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from typing import Final, NamedTuple
 
+from raftq.calls.flows.member_errors import MemberErrors
+from raftq.calls.flows.plan import is_flow
 from raftq.calls.format import Call
 from raftq.calls.ids import JobId, not_found
-from raftq.calls.log_names import RESULTS_LOG, is_application_log, logs_named
+from raftq.calls.log_names import RESULTS_LOG, is_application_log
+from raftq.calls.ownership import QueuesByName, belongs_to, by_name, owner_of
 from raftq.calls.records import ResultRecord, explaining_record, read_records
 from raftq.calls.scan import FOREIGN_MAX, JobScan, ScanLeg, legs_of
 from raftq.calls.seen import STATES, MessageLocation, SeenJob, in_own_queue, state_of
@@ -23,8 +27,7 @@ from raftq.client.client import AsyncClient
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.client.results import (
     DEFAULT_SUBSCRIPTION,
-    Listing,
-    is_possibly_incomplete,
+    QueueSummary,
     require_complete,
 )
 from raftq.client.stored import read_stored
@@ -47,10 +50,14 @@ class JobDetails(NamedTuple):
     record: ResultRecord | None
     problem: str = ""
     """Why a record that may exist cannot be read."""
+    flow_error: str = ""
+    """A flow's error, with those of its failed jobs that the user may read."""
 
     @property
     def error(self) -> str:
         """The job's last error. A record has the whole text, which the queue may have truncated."""
+        if self.flow_error:
+            return self.flow_error
         if self.record is not None and self.record.error:
             return self.record.error
         return self.seen.detail.error if self.seen else ""
@@ -62,7 +69,7 @@ class JobFinder:
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
         self._scan = JobScan(client)
-        self._queues: list[str] | None = None
+        self._queues: list[QueueSummary] | None = None
 
     async def at(self, place: MessageLocation) -> SeenJob | None:
         """Return the job whose message is now at a position, if any."""
@@ -94,7 +101,7 @@ class JobFinder:
         records, problem = await self._records(job_id.queue, job_id.token, job_id.token)
         own = [each for each in records if each.place == _place_of(job_id)]
         if details := _remembered(str(job_id), own):
-            return details
+            return await self._with_member_errors(details)
         error = not_found(job_id)
         raise JobNotFound(f"{error}; {problem}") if problem else error
 
@@ -112,14 +119,14 @@ class JobFinder:
             job = await self.at(record.place)  # This also applies rule 2.
             if job and (job.call_id == call_id or _is_original(job, record)):
                 return await self.by_id(job.id)
-        names = [queue] if queue else await self._queue_names()
+        names = [queue] if queue else [each.name for each in await self._listed_queues()]
         job = await self._search(names, lambda job: call_id in {job.call_id, job.id.token})
         if job is not None:
             return await self.details_of_job(job)
         if details := _remembered(call_id, records):
-            return details
+            return await self._with_member_errors(details)
         # The job may be in a queue that was not listed.
-        require_complete(await self._queue_names())
+        require_complete(await self._listed_queues())
         raise JobNotFound(
             f"no job with the id {call_id!r} is unfinished, dead or recent, or has a result in the cluster"
         )
@@ -135,7 +142,7 @@ class JobFinder:
                 if each.place in {None, job.place} and each.call_id in {None, job.call.id}
             ]
             record = explaining_record(own, job.state, job.detail.delivery_count)
-        return JobDetails(
+        details = JobDetails(
             id=str(job.id),
             queue=job.place.queue,
             task=job.call.task,
@@ -145,6 +152,13 @@ class JobFinder:
             record=record,
             problem=problem,
         )
+        return await self._with_member_errors(details)
+
+    async def _with_member_errors(self, details: JobDetails) -> JobDetails:
+        if not is_flow(details.queue, details.task):
+            return details
+        errors = MemberErrors.of_flows(self._client, details.queue)
+        return details._replace(flow_error=await errors.added_to(details.error))
 
     async def _after_forwarding(self, job_id: JobId, first: SeenJob | None) -> SeenJob | None:
         """Find the job in the dead-letter queue, or else the copy that a retry from there has sent."""
@@ -241,20 +255,30 @@ class JobFinder:
     ) -> tuple[list[ResultRecord], str]:
         """Return a job's records, or else the reason why a log that may have some cannot be read."""
         problem = ""
-        for log in logs_named(RESULTS_LOG, await self._queue_names(), queue):
+        queues = by_name(await self._listed_queues())
+        logs = list(queues) if queue is None else [owner_of(queue, queues) + RESULTS_LOG]
+        for log in sorted(logs, key=len, reverse=True):
+            if not log.endswith(RESULTS_LOG) or log not in queues:
+                continue
             try:
-                if records := await read_records(self._client, log, token=token, call_id=call_id):
-                    return records, ""
+                records = await read_records(self._client, log, token=token, call_id=call_id)
             except RaftqError as error:
                 problem = problem or f"the log of results cannot be read: {error}"
+                continue
+            if own := [each for each in records if _is_own_record(each, log, queues)]:
+                return own, ""
         return [], problem
 
-    async def _queue_names(self) -> list[str]:
+    async def _listed_queues(self) -> list[QueueSummary]:
         if self._queues is None:
-            listed = await self._client.list_queues()
-            names = (each.name for each in listed)
-            self._queues = Listing(names, possibly_incomplete=is_possibly_incomplete(listed))
+            self._queues = await self._client.list_queues()
         return self._queues
+
+
+def _is_own_record(record: ResultRecord, log: str, queues: QueuesByName) -> bool:
+    """Return whether a record names no queue, or one of its log's application (rule 3)."""
+    place = record.place
+    return place is None or belongs_to(log.removesuffix(RESULTS_LOG), place.queue, queues)
 
 
 def _place_of(job_id: JobId) -> MessageLocation:

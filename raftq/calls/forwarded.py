@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, NamedTuple
 
+from raftq.calls.grants import NeededGrant
 from raftq.calls.names import sqs_id_at
 from raftq.calls.returns import SHOWN_DEDUP_ID, DeadLetterReturner, Kept, Sent
 from raftq.client.client import AsyncClient
@@ -52,6 +53,16 @@ async def _shown_id(letter: BaseMessage) -> str | None:
         case [identity, partition, offset] if SHOWN_DEDUP_ID in letter.headers:
             return sqs_id_at(identity, partition, offset)
     return None
+
+
+def grants_to_return(*, holder: str, queue: str) -> list[NeededGrant]:
+    """Return the grants that move dead letters from the default subscription of `holder` back to `queue`."""
+    return [
+        NeededGrant("receive", holder),
+        NeededGrant("send", holder),
+        NeededGrant("manage", holder, DEFAULT_SUBSCRIPTION),
+        NeededGrant("send", queue),
+    ]
 
 
 async def check_removal(client: AsyncClient, holder: str) -> None:

@@ -7,6 +7,7 @@ Rules:
 3. A job in a dead-letter queue is sent to its own queue before it is removed, so a crash cannot lose it.
 4. A flow (a workflow) that has begun is not cancelled. Without its message, the plan, nobody would stop the
    jobs that it has sent.
+5. The grants for all jobs are checked before the first is changed, so a refusal has no effect.
 """
 
 from collections import Counter, defaultdict
@@ -15,8 +16,9 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from raftq.calls.flows.overview import has_begun, holds_plan
-from raftq.calls.flows.retry import prepare_retry
+from raftq.calls.flows.retry import FlowRetry, grants_to_retry, plan_retry, prepare_retry
 from raftq.calls.forwarded import check_removal, open_return, return_from_log
+from raftq.calls.grants import NeededGrant, current_user, require_grants
 from raftq.calls.ids import JobId
 from raftq.calls.returns import Sent
 from raftq.calls.scan import JobScan, JobSelection, ScanLeg
@@ -25,11 +27,13 @@ from raftq.client.client import AsyncClient
 from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied, InvalidArgument
 from raftq.flow_queues import holds_flows
+from raftq.partial_effects import after_effect
 from raftq.text.plurals import counted
 
 Action = Literal["retry", "cancel"]
 ACTS_ON: Final[dict[Action, tuple[str, ...]]] = {"retry": ("dead",), "cancel": WAITING}
 
+_DOING: Final = {"retry": "retrying these jobs", "cancel": "cancelling these jobs"}
 _CHANGED_TOGETHER: Final = 1_000
 _FLOW_HAS_BEGUN: Final = "the flow has begun, and its jobs would go on; abort it instead"
 
@@ -80,17 +84,48 @@ class RetryOrCancel:
             raise AccessDenied(
                 f"the dead jobs are in the queue {scan.denied[0]!r}, which needs the receive permission"
             )
+        legs = await self._up_to_now(legs)
+        # A cancellation needs the same grant for each job, so the first is refused or none.
+        if self.action == "retry" and not self.dry_run:
+            await self._check_retries(scan, legs, selection)
         unreadable = 0
-        for leg in await self._up_to_now(legs):
+        for leg in legs:
             async for found in scan.walk(leg):
                 unreadable += found.unreadable
                 self.seen_tasks.update(job.call.task for job in found.jobs)
                 await self.change(list(filter(selection.has, found.jobs)))
         if unreadable:
-            raise AccessDenied(
-                f"{unreadable} of the messages cannot be decrypted or decoded, and were left as they are; "
-                "give the queue's key with encryption_keys"
-            )
+            with after_effect(has_effect=self.changed > 0 and not self.dry_run):
+                raise AccessDenied(
+                    f"{unreadable} of the messages cannot be decrypted or decoded, and were left as they are; "
+                    "give the queue's key with encryption_keys"
+                )
+
+    async def _check_retries(
+        self, scan: JobScan, legs: list[ScanLeg], selection: JobSelection
+    ) -> None:
+        """Scan once without changes, because a late job can need other grants than the first (rule 5)."""
+        if (await current_user(self.client)).may("admin"):
+            return
+        needed: dict[NeededGrant, None] = {}
+        for leg in legs:
+            async for found in scan.walk(leg):
+                jobs = [job for job in found.jobs if selection.has(job) and self.applies_to(job)]
+                needed |= dict.fromkeys(self._grants_for(jobs, await self._plan_retries(jobs)))
+        await require_grants(self.client, _DOING[self.action], needed)
+
+    async def _plan_retries(self, jobs: Sequence[SeenJob]) -> list[FlowRetry]:
+        """Return what the flows among these jobs need before their own retry."""
+        if self.action != "retry":
+            return []
+        retries = [await plan_retry(self.client, job) for job in jobs if holds_plan(job)]
+        return [retry for retry in retries if retry is not None]
+
+    def _grants_for(self, jobs: Sequence[SeenJob], flows: list[FlowRetry]) -> list[NeededGrant]:
+        if self.action == "cancel":
+            return [NeededGrant("send", job.place.queue) for job in jobs]
+        needed = [grant for job in jobs for grant in grants_to_retry(job)]
+        return needed + [grant for flow in flows for grant in flow.grants]
 
     async def _up_to_now(self, legs: list[ScanLeg]) -> list[ScanLeg]:
         """Limit each partition's scan to the offsets that exist now (rule 2)."""
@@ -109,18 +144,25 @@ class RetryOrCancel:
 
     async def change(self, jobs: Sequence[SeenJob]) -> dict[JobId, JobId]:
         """Apply the action to these jobs. Return the new ids of those that came back from a dead-letter queue."""
-        by_queues = defaultdict(list)
+        accepted = []
         for job in jobs:
             if not self.applies_to(job):
                 self.missed += 1
-                continue
-            if self.action == "cancel" and (reason := await self._why_not_cancel(job)):
+            elif self.action == "cancel" and (reason := await self._why_not_cancel(job)):
                 self.kept[reason] += 1
-                continue
+            else:
+                accepted.append(job)
+        if not self.dry_run:
+            flows = await self._plan_retries(accepted)
+            with after_effect(has_effect=self.changed > 0):
+                needed = self._grants_for(accepted, flows)
+                await require_grants(self.client, _DOING[self.action], needed)
+            for flow in flows:
+                await prepare_retry(self.client, flow, RetryOrCancel(self.client, "retry").change)
+        by_queues = defaultdict(list)
+        for job in accepted:
             by_queues[job.place.queue, job.dead_letter_queue].append(job)
             self.by_task[job.call.task] += 1
-            if self.action == "retry" and not self.dry_run and holds_plan(job):
-                await prepare_retry(self.client, job, RetryOrCancel(self.client, "retry").change)
         new_ids: dict[JobId, JobId] = {}
         for (queue, dead_letter_queue), chosen in by_queues.items():
             for start in range(0, len(chosen), _CHANGED_TOGETHER):

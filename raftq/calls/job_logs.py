@@ -12,14 +12,15 @@ Rules:
 
 import hashlib
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 import msgspec
 
 from raftq.calls.format import Call, call_id
-from raftq.calls.log_names import APPLICATION_LOGS, RESULTS_LOG, create_command
+from raftq.calls.log_names import RESULTS_LOG, create_command
+from raftq.calls.ownership import belongs_to, by_name, owner_of
 from raftq.calls.reading import call_in
 from raftq.calls.seen import MessageLocation, SeenJob
 from raftq.client import tracing
@@ -34,7 +35,6 @@ from raftq.client.results import (
 )
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
-from raftq.reserved_names import APPLICATION_LABEL
 
 _UNFINISHED_STATES: Final = frozenset({"ready", "delayed", "in_flight", "dead"})
 
@@ -77,6 +77,13 @@ class ApplicationInfo(NamedTuple):
     prefix: str  # Begins the names of all its queues and logs.
     is_encrypted: bool = False
     queues_with_keys: Sequence[str] = ()  # Those for which the client has an encryption key.
+    declared_queues: Callable[[], Collection[str]] = tuple
+    """Returns the queues that its code names, without the prefix. A tool knows of none."""
+
+    def declares(self, queue: str) -> bool:
+        """Return whether the application's own code names this queue, so that no record has to be believed."""
+        name = queue.removeprefix(self.prefix)
+        return queue.startswith(self.prefix) and name in self.declared_queues()
 
 
 class JobLog(Generic[Record]):
@@ -209,26 +216,14 @@ def call_digest(text: str) -> str:
     return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()[:32]
 
 
-def labeled_prefix(queue: QueueSummary) -> str | None:
-    return queue.options.get("labels", {}).get(APPLICATION_LABEL)
-
-
 async def find_application(client: BaseClient[Any], queue: str) -> ApplicationInfo:
-    """Find a queue's application by its label, or else by the log with the longest prefix that fits."""
+    """Find the application that a queue belongs to. Raises: RaftqError."""
     listed = await client.list_queues()
-    queues = {each.name: each for each in listed}
+    queues = by_name(listed)
     if queue not in queues:
         require_complete(listed)  # Its label may name another application than the logs suggest.
-    prefix = labeled_prefix(queues[queue]) if queue in queues else None
-    if prefix is None or not queue.startswith(prefix):
-        prefixes = [
-            name.removesuffix(log)
-            for name in queues
-            for log in APPLICATION_LOGS
-            if name.endswith(log)
-        ]
-        prefix = max(filter(queue.startswith, prefixes), key=len, default="")
-    with_keys = [name for name in names_with_keys(client) if name.startswith(prefix)]
+    prefix = owner_of(queue, queues)
+    with_keys = [name for name in names_with_keys(client) if belongs_to(prefix, name, queues)]
     return ApplicationInfo(prefix, queues_with_keys=[queue] if queue in with_keys else with_keys)
 
 

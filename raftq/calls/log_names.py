@@ -5,7 +5,6 @@ If the application may not create them, errors and checks give an administrator 
 """
 
 import shlex
-from collections.abc import Iterable
 from typing import Final
 
 from raftq import flow_queues
@@ -47,9 +46,3 @@ def create_command(prefix: str, name: str, *, is_encrypted: bool) -> str:
 
 def is_application_log(queue: str) -> bool:
     return queue.endswith(APPLICATION_LOGS)
-
-
-def logs_named(suffix: str, names: Iterable[str], queue: str | None) -> list[str]:
-    """Return the logs of one kind that may belong to `queue`, or all for None. The longest prefix is first."""
-    logs = sorted((name for name in names if name.endswith(suffix)), key=len, reverse=True)
-    return [log for log in logs if queue is None or queue.startswith(log.removesuffix(suffix))]

@@ -12,7 +12,7 @@ import msgspec
 
 from raftq.calls.ids import JobId
 from raftq.calls.seen import MessageLocation
-from raftq.client.client import AsyncClient
+from raftq.client.client import BaseClient
 from raftq.errors import InvalidArgument, JobNotFound, QueueNotFound
 
 _STATES: Final = {"acked": "succeeded", "SUCCESSFUL": "succeeded", "dead": "dead", "FAILED": "dead"}
@@ -75,7 +75,7 @@ class ResultRecord(msgspec.Struct, kw_only=True):
 
 
 async def read_records(
-    client: AsyncClient, log: str, *, token: str, call_id: str
+    client: BaseClient[Any], log: str, *, token: str, call_id: str
 ) -> list[ResultRecord]:
     """Return a job's records of both kinds, oldest first. Raises: RaftqError."""
     records = []

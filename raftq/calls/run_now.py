@@ -12,6 +12,7 @@ from raftq.client.client import AsyncClient
 from raftq.client.message_walk import MessageWalker
 from raftq.client.waking import PARKED_REASON, MessageWaker, WakeOutcome
 from raftq.errors import AccessDenied
+from raftq.partial_effects import after_effect
 
 GIVEN_UP: Final = "given_up"
 REFUSALS: Final = {
@@ -92,10 +93,11 @@ class RunNow:
                     await self._wake(queue, chosen)
                     on_progress()
         if unreadable:
-            raise AccessDenied(
-                f"{unreadable} of the messages cannot be decrypted or decoded, and were left as they are; "
-                "give the queue's key with encryption_keys"
-            )
+            with after_effect(has_effect=self.changed > 0 and not self.dry_run):
+                raise AccessDenied(
+                    f"{unreadable} of the messages cannot be decrypted or decoded, and were left as they are; "
+                    "give the queue's key with encryption_keys"
+                )
 
     async def _open(self, queue: str) -> None:
         self._wakers[queue] = MessageWaker(self.client, queue, dry_run=self.dry_run)

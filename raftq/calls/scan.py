@@ -10,6 +10,8 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from raftq.calls.flows.member_errors import MemberErrors
+from raftq.calls.flows.plan import is_flow
 from raftq.calls.log_names import is_application_log
 from raftq.calls.reading import call_in
 from raftq.calls.seen import (
@@ -118,6 +120,7 @@ class JobScan:
         self.denied: list[str] = []
         """The dead-letter queues that were left out, because the user may not receive from them."""
         self._targets: dict[str, str | None] = {}
+        self._member_errors: dict[str, MemberErrors] = {}
 
     async def legs(self, queue: str, states: Collection[str]) -> list[ScanLeg]:
         """Return the legs that find all of a queue's jobs in these states."""
@@ -201,7 +204,7 @@ class JobScan:
                         return
                     if job.id not in listed:
                         listed.add(job.id)
-                        listing.jobs.append(job)
+                        listing.jobs.append(await self._with_member_errors(job))
                         listing.body_bytes += len(job.held.message.body)
                 listing.next = ListingCursor(number, found.stop)
                 if (
@@ -211,6 +214,15 @@ class JobScan:
                     return
             listing.next = ListingCursor(number + 1)
         listing.next = None
+
+    async def _with_member_errors(self, job: SeenJob) -> SeenJob:
+        """Add to a flow's error those of its failed jobs, as far as the user may read them."""
+        queue = job.place.queue
+        if not is_flow(queue, job.call.task):
+            return job
+        errors = self._member_errors.setdefault(queue, MemberErrors.of_flows(self.client, queue))
+        error = await errors.added_to(job.detail.error)
+        return job._replace(detail=job.detail._replace(error=error))
 
     async def _target_of(self, queue: str) -> str | None:
         """Return the name of the queue's dead-letter queue, or None."""

@@ -16,7 +16,7 @@ from raftq.calls.finding import JobFinder
 from raftq.calls.format import is_tick
 from raftq.calls.ids import JobId
 from raftq.calls.job_queues import lacks_worker
-from raftq.calls.log_names import SCHEDULES_LOG, logs_named
+from raftq.calls.log_names import SCHEDULES_LOG
 from raftq.calls.notes import (
     HEARTBEAT_SECONDS,
     ScheduleNote,
@@ -24,6 +24,7 @@ from raftq.calls.notes import (
     last_noted_ticks,
     read_worker_notes,
 )
+from raftq.calls.ownership import by_name, owner_of
 from raftq.calls.reading import call_in
 from raftq.calls.scan import JobScan
 from raftq.calls.seen import SeenJob, in_own_queue, origin_of
@@ -32,6 +33,7 @@ from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.message_walk import MessageStateRange, MessageWalker
 from raftq.client.ports import SECOND_US
+from raftq.client.results import QueueSummary
 from raftq.endings import REPEATED
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.reserved_names import SCHEDULE_HEADER
@@ -136,28 +138,32 @@ class ScheduleSearch:
     def schedules(self) -> list[SeenSchedule]:
         return [self._found[key] for key in sorted(self._found)]
 
-    async def read_notes(self, queues: Mapping[str, QueueStats], all_names: Iterable[str]) -> None:
-        """Add the schedules that workers have noted. The logs are among `all_names`."""
-        # Each application has one. With a queue, `logs_named` returns those that may be its application's.
-        for log in logs_named(SCHEDULES_LOG, all_names, None):
-            if any(logs_named(SCHEDULES_LOG, [log], queue) for queue in queues):
-                try:
-                    self._add(await read_worker_notes(self._client, log), queues, log)
-                except RaftqError as error:
-                    self.problems.append(f"the log of schedules cannot be read: {error}")
+    async def read_notes(
+        self, queues: Mapping[str, QueueStats], all_queues: Iterable[QueueSummary]
+    ) -> None:
+        """Add the schedules that workers have noted. A log's notes count only for its application's queues."""
+        listed = by_name(all_queues)
+        by_log: dict[str, dict[str, QueueStats]] = {}
+        for name, stats in queues.items():
+            by_log.setdefault(owner_of(name, listed) + SCHEDULES_LOG, {})[name] = stats
+        for log in sorted(by_log.keys() & listed.keys()):
+            try:
+                self._add(await read_worker_notes(self._client, log), by_log[log])
+            except RaftqError as error:
+                self.problems.append(f"the log of schedules cannot be read: {error}")
         await at_most(_REQUESTS_MAX, map(self._read_outcome, self.schedules))
 
-    def _add(self, notes: list[StoredNote], queues: Mapping[str, QueueStats], log: str) -> None:
+    def _add(self, notes: list[StoredNote], queues: Mapping[str, QueueStats]) -> None:
         ticks = last_noted_ticks(notes)
         clock = self._client._router.outside.clock  # noqa: SLF001 - the client's own port.
         for schedule in noted_schedules(notes, clock.wall() / SECOND_US):
             queue, _ = key = schedule.note.queue, schedule.note.name
-            if queue in queues and logs_named(SCHEDULES_LOG, [log], queue):
+            if queue in queues:
                 self._found[key] = schedule
                 # The queue's present worker may send ticks without notes, as after a rollback.
                 if schedule.state == NO_WORKER and not lacks_worker(queues[queue]):
                     schedule.state = UNKNOWN
-                if tick := ticks.get(key):
+                if (tick := ticks.get(key)) and tick.job_id.startswith(f"{queue}:"):
                     state = "succeeded" if tick.has_succeeded else "unknown"
                     schedule.last_tick = LastTick(tick.due_at, tick.job_id, state)
 

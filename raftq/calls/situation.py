@@ -6,20 +6,22 @@ flow (a workflow). Each comes from another log or request, so any may be unreada
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raftq.calls.aborts import ABORTABLE, abort_log
 from raftq.calls.finding import JobDetails
 from raftq.calls.flows.journal import FlowJournal
+from raftq.calls.flows.member_errors import MemberErrors
 from raftq.calls.flows.overview import FlowOverview, holds_plan, plan_overview, read_overview
 from raftq.calls.flows.plan import FlowPlan, NewerPlan, decode_plan, is_flow
 from raftq.calls.flows.state import FlowState
 from raftq.calls.format import MalformedTask
 from raftq.calls.job_logs import JobRef, find_application
 from raftq.calls.job_queues import lacks_worker
-from raftq.calls.log_names import FAILURES_LOG, FLOWS_QUEUE, JOURNAL_LOG, logs_named
+from raftq.calls.log_names import FAILURES_LOG, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.calls.notes import error_type, read_failure
+from raftq.calls.ownership import by_name, owner_of
 from raftq.calls.progress import Progress, progress_log
 from raftq.calls.seen import WAITING, SeenJob
 from raftq.client.client import AsyncClient
@@ -81,6 +83,10 @@ async def read_situation(client: AsyncClient, details: JobDetails) -> JobSituati
     situation = JobSituation()
     if details.seen is not None:  # Its queue still has the message.
         [situation] = await read_activity(client, details.queue, [details.seen])
+    if situation.flow is not None:
+        errors = MemberErrors.of_flows(client, details.queue)
+        failed = [await errors.completed(member) for member in situation.flow.failed]
+        situation.flow = replace(situation.flow, failed=failed)
     if details.problem:
         situation.problems.append(details.problem)
     if details.state in WAITING:
@@ -177,8 +183,8 @@ async def _location(client: AsyncClient, job: SeenJob) -> str:
     """
     starts = [each.handed_out_at for each in job.detail.attempts if each.error]
     since = max(starts, default=job.enqueued_at) - _CLOCK_SECONDS
-    names = [each.name for each in await client.list_queues()]
-    for log in logs_named(FAILURES_LOG, names, job.place.queue):
-        if note := await read_failure(client, log, str(job.id), since=since):
-            return note.location if note.error_type == error_type(job.detail.error) else ""
+    queues = by_name(await client.list_queues())
+    log = owner_of(job.place.queue, queues) + FAILURES_LOG
+    if log in queues and (note := await read_failure(client, log, str(job.id), since=since)):
+        return note.location if note.error_type == error_type(job.detail.error) else ""
     return ""

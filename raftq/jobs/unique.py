@@ -34,6 +34,7 @@ from msgspec.structs import replace
 
 from raftq.calls.aborts import abort_log
 from raftq.calls.format import MalformedTask, decode, encode, scoped_dedup_id
+from raftq.calls.grants import CheckedGrants, NeededGrant
 from raftq.calls.seen import MessageLocation
 from raftq.client.client import BaseClient
 from raftq.client.ports import SECOND_US
@@ -112,6 +113,7 @@ class UniqueSender:
         self._queues = queues
         self._results = results  # The log queue that stores jobs' results.
         self._tokens = TokenLog(client, results.name)
+        self._grants = CheckedGrants(client, "enqueueing a unique task")
         self._unreadable_queues: set[str] = set()
         # The log of requests to abort running jobs.
         self._aborts = abort_log(client, application_with(queues.settings))
@@ -136,9 +138,14 @@ class UniqueSender:
         queue = rules_of(await self._queues.summary(outgoing.queue_name))
         if not self.needs_token(outgoing, queue):
             return SentCall(outgoing, await self._queues.send(outgoing))
+        await self._require_send(outgoing.queue_name)
         await self._results.provide([outgoing.queue_name])  # Creates the log if it is missing.
         request = self._request(outgoing, queue)
         return await self._keep_order(request, await self._join_or_create(request))
+
+    async def _require_send(self, queue_name: str) -> None:
+        """Refuse a sender who could add a token, and not its job. Raises: RaftqError."""
+        await self._grants.require(NeededGrant("send", self._queues.settings.queue(queue_name)))
 
     def _request(self, outgoing: OutgoingCall, queue: QueueRules) -> _UniqueCall:
         queue_name, task_name = outgoing.queue_name, outgoing.call.task
@@ -195,6 +202,7 @@ class UniqueSender:
     ) -> dict[int, _UniqueCall]:
         """Return the first request for each key of the log, by its call's position."""
         queue = rules_of(await self._queues.summary(queue_name))
+        await self._require_send(queue_name)
         await self._results.provide([queue_name])
         firsts: dict[bytes, tuple[int, _UniqueCall]] = {}
         for position, call in enumerate(calls):

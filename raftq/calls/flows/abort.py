@@ -8,6 +8,8 @@ Rules:
 2. The plan is cancelled last, and only once every member is known. Without it, nobody would stop the others.
 3. Members whose send is not recorded are searched for in their queues, or they could start. A worker finds them
    by a resend too, but that needs space in the queue, and is impossible after half the dedup window.
+4. The grants are checked before the journal gets the abort. A refusal after that, as for a member that has
+   started meanwhile, leaves the rest to a worker, because the abort stands.
 
 The flow's worker needs no signal. It waits for a member, and so wakes when that member has stopped.
 """
@@ -17,17 +19,27 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.backoff import Backoff
-from raftq.calls.aborts import AbortState, abort, abort_log
+from raftq.calls.aborts import AbortState, abort, abort_log, grants_to_abort
 from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.members import FlowMember, by_queue, find_in_doubt, members_of, statuses_of
+from raftq.calls.flows.members import (
+    FlowMember,
+    by_queue,
+    confirmed,
+    find_in_doubt,
+    members_of,
+    statuses_of,
+)
 from raftq.calls.flows.plan import FlowPlan
 from raftq.calls.flows.state import Aborted
+from raftq.calls.grants import NeededGrant, require_grants
 from raftq.calls.job_logs import JobRef
 from raftq.client.administration.message_status import UNFINISHED
 from raftq.client.producing.receipts import Receipt
+from raftq.client.results import MessageStatus
 from raftq.client.stored import read_stored
 from raftq.endings import CANCELLED
-from raftq.errors import Conflict, QueueNotFound, RaftqError
+from raftq.errors import AccessDenied, Conflict, QueueNotFound, RaftqError
+from raftq.partial_effects import after_effect
 from raftq.task_groups import at_most
 
 _LOOK_SECONDS: Final = Backoff(first=0.02, limit=0.25)
@@ -41,11 +53,36 @@ async def abort_flow(
     [status] = await journal.client.message_status(journal.flow.queue, receipt)
     if status.state not in UNFINISHED:
         return "cancelled" if status.reason == CANCELLED else "ended"
+    needed = await grants_to_abort_flow(journal, plan)
+    await require_grants(journal.client, "aborting this flow", needed)
     while not journal.state.is_aborted:
         try:
             await journal.append(Aborted())
         except Conflict:
             await journal.read()
+    with after_effect(), suppress(AccessDenied):
+        return await _finish_abort(journal, plan, receipt, seconds=seconds)
+    return "requested"
+
+
+async def grants_to_abort_flow(journal: FlowJournal, plan: FlowPlan) -> list[NeededGrant]:
+    """Return the grants that the abort of an unfinished flow would use now. Raises: RaftqError."""
+    needed = [NeededGrant("send", journal.flow.queue)]
+    if not journal.state.is_aborted:
+        needed.append(NeededGrant("send", journal.log.name))
+    members = members_of(plan, journal.state.placed, journal.application.prefix)
+    members += await find_in_doubt(journal, plan)
+    unfinished, statuses = await _unfinished(journal, members)
+    log = abort_log(journal.client, journal.application)
+    for queue, own in by_queue(unfinished).items():
+        is_running = any(statuses[member.number].state == "in_flight" for member in own)
+        needed += await grants_to_abort(log, queue, is_running=is_running)
+    return needed
+
+
+async def _finish_abort(
+    journal: FlowJournal, plan: FlowPlan, receipt: Receipt, *, seconds: float | None
+) -> AbortState:
     await stop_members(journal, plan)
     await stop_members_in_doubt(journal, plan)
     state = await _try_to_cancel(journal, plan, receipt)
@@ -89,16 +126,24 @@ async def stop_members_in_doubt(journal: FlowJournal, plan: FlowPlan) -> None:
     await _stop(journal, await find_in_doubt(journal, plan))
 
 
+async def _unfinished(
+    journal: FlowJournal, members: list[FlowMember]
+) -> tuple[list[FlowMember], dict[int, MessageStatus]]:
+    """Return the members that are unfinished and truly the flow's, and the statuses of all."""
+    statuses = await statuses_of(journal, members)
+    unfinished = [member for member in members if statuses[member.number].state in UNFINISHED]
+    return await confirmed(journal, unfinished), statuses
+
+
 async def _stop(journal: FlowJournal, members: list[FlowMember]) -> None:
     client = journal.client
-    before = await statuses_of(client, members)
-    unfinished = [member for member in members if before[member.number].state in UNFINISHED]
+    unfinished, before = await _unfinished(journal, members)
     # A member that has been delivered needs an abort record, because an attempt may still be running.
     undelivered = [member for member in unfinished if not before[member.number].delivery_count]
     for queue, own in by_queue(undelivered).items():
         with suppress(QueueNotFound):
             await client.cancel(queue, [member.receipt for member in own], ready=True)
-    after = await statuses_of(client, unfinished)
+    after = await statuses_of(journal, unfinished)
     remaining = [member for member in unfinished if after[member.number].state in UNFINISHED]
     await at_most(_ABORTS_AT_ONCE, (_abort_member(journal, member) for member in remaining))
 

@@ -19,7 +19,8 @@ import msgspec
 from raftq.calls.flows.state import FlowState, JournalRecord
 from raftq.calls.ids import JobId
 from raftq.calls.job_logs import ApplicationInfo, find_application, lend_key
-from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
+from raftq.calls.log_names import JOURNAL_LOG
+from raftq.calls.ownership import OwnerLookup
 from raftq.client import tracing
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
@@ -41,6 +42,7 @@ class FlowJournal:
         self.log = log
         self.flow = flow
         self.state = FlowState()
+        self.owners = OwnerLookup(client)  # Checks the queues that the flow's records name.
         self._key = _key(flow.token)
         self._version: int | None = None
 
@@ -50,8 +52,7 @@ class FlowJournal:
     ) -> Self:
         """Find the journal of a flow, and read it."""
         if application is None:
-            found = await find_application(client, flow.queue)
-            application = found._replace(prefix=flow.queue.removesuffix(FLOWS_QUEUE))
+            application = await find_application(client, flow.queue)
         log = await client.get_queue(application.prefix + JOURNAL_LOG)
         journal = cls(client, application, log, flow)
         await journal.read()

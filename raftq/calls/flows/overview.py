@@ -149,7 +149,7 @@ async def read_overview(
     queues = dict.fromkeys(member.queue for member in members)
     unasked = [queue for queue in queues if not user.may("send", queue)]
     members = [member for member in members if member.queue not in unasked]
-    statuses = await statuses_of(journal.client, members)
+    statuses = await statuses_of(journal, members)
     if state.death is not None:
         # These have failed, but were acknowledged, so their queues show successes.
         acknowledged = set(state.death.acknowledged) - state.succeeded
@@ -170,7 +170,7 @@ async def read_overview(
         steps=[
             _step(plan, index + 1, step, state, statuses) for index, step in enumerate(plan.steps)
         ],
-        failed=failed or list(recorded.values()),
+        failed=failed or list(recorded.values())[:_FAILED_MAX],
         on_failure=_on_failure_of(plan),
         problem=state.problem,
         is_aborted=state.is_aborted,

@@ -3,24 +3,37 @@
 The flow's members, the jobs that it has sent, are redriven if they are dead. A `Retried` record in the flow's
 journal (its log of progress) lists those that must be sent anew, and those that have a new position. The caller
 then redrives the flow itself. If this is interrupted, the flow stays dead, and the retry can be repeated.
+
+`plan_retry` only reads, so that the caller can check the grants before `prepare_retry` writes.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 
 from raftq.calls.finding import JobFinder
 from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.members import FlowMember, by_queue, members_of, statuses_of
+from raftq.calls.flows.members import (
+    FlowMember,
+    by_queue,
+    confirmed,
+    is_own_queue,
+    is_sent_by,
+    members_of,
+    statuses_of,
+)
 from raftq.calls.flows.plan import NewerPlan, decode_plan
 from raftq.calls.flows.state import MemberReceipts, Retried
 from raftq.calls.format import MalformedTask
+from raftq.calls.forwarded import grants_to_return
+from raftq.calls.grants import NeededGrant
 from raftq.calls.ids import JobId
 from raftq.calls.scan import JobScan
 from raftq.calls.seen import MessageLocation, SeenJob
 from raftq.client.administration.message_status import UNFINISHED
 from raftq.client.client import AsyncClient
 from raftq.client.producing.receipts import Receipt
-from raftq.client.results import require_complete
+from raftq.client.results import DEFAULT_SUBSCRIPTION, require_complete
 from raftq.endings import FORMER_DEAD_LETTERS, FORWARDED
 from raftq.errors import Conflict, JobNotFound
 
@@ -28,23 +41,60 @@ RetryJobs = Callable[[Sequence[SeenJob]], Awaitable[dict[JobId, JobId]]]
 """Retries dead jobs, and returns the new ids of those that have returned from a dead-letter queue."""
 
 
-async def prepare_retry(client: AsyncClient, flow: SeenJob, retry_jobs: RetryJobs) -> None:
-    """Let a dead flow go on from its failed members once it is redriven. Raises: RaftqError."""
+@dataclass(slots=True)
+class FlowRetry:
+    """What the retry of a dead flow will do with its members."""
+
+    journal: FlowJournal
+    dead: list[FlowMember] = field(default_factory=list)
+    """Those to redrive."""
+    forwarded: list[tuple[FlowMember, SeenJob]] = field(default_factory=list)
+    """Those in a dead-letter queue or back from one, each with its job."""
+    gone: list[FlowMember] = field(default_factory=list)
+    """Those to send anew."""
+
+    @property
+    def grants(self) -> list[NeededGrant]:
+        """The grants that `prepare_retry` uses."""
+        needed = [NeededGrant("send", self.journal.log.name)]
+        needed += [NeededGrant("manage", each.queue, DEFAULT_SUBSCRIPTION) for each in self.dead]
+        for _, job in self.forwarded:
+            if job.state == "dead" and not job.is_gone:
+                needed += grants_to_retry(job)
+        return needed
+
+
+def grants_to_retry(job: SeenJob) -> list[NeededGrant]:
+    """Return the grants that make a dead job's own message ready again."""
+    if job.dead_letter_queue is None:
+        return [NeededGrant("manage", job.place.queue, DEFAULT_SUBSCRIPTION)]
+    return grants_to_return(holder=job.dead_letter_queue, queue=job.place.queue)
+
+
+async def plan_retry(client: AsyncClient, flow: SeenJob) -> FlowRetry | None:
+    """Find out what a dead flow's members need, if anything, and change nothing. Raises: RaftqError."""
     try:
         plan = decode_plan(flow.held.message.body)
+        journal = await FlowJournal.open(client, flow.id)
+        # No worker may have recorded the flow's death, or its retry may be prepared already.
+        if journal.state.death is None:
+            return None
+        # `placed` has the receipts of the members that are sent, and have not succeeded.
+        members = members_of(plan, journal.state.placed, journal.application.prefix)
+        return await _sort_members(client, journal, members)
     except (MalformedTask, NewerPlan):
-        return  # A worker decides what becomes of such a flow.
-    journal = await FlowJournal.open(client, flow.id)
-    death = journal.state.death
-    if death is None:
-        return  # No worker has recorded the flow's death, or its retry is prepared already.
-    # `placed` has the receipts of the members that are sent, and have not succeeded.
-    members = members_of(plan, journal.state.placed, journal.application.prefix)
-    statuses = await statuses_of(client, members)
+        return None  # A worker decides what becomes of such a flow.
+
+
+async def _sort_members(
+    client: AsyncClient, journal: FlowJournal, members: list[FlowMember]
+) -> FlowRetry:
+    assert journal.state.death is not None
+    statuses = await statuses_of(journal, members)
+    retry = FlowRetry(journal)
     dead: list[FlowMember] = []
     forwarded: list[FlowMember] = []
-    gone: list[FlowMember] = []
-    acknowledged = set(death.acknowledged)  # They failed, but their queues show successes.
+    acknowledged = set(journal.state.death.acknowledged)  # Their queues show successes.
     for member in members:
         status = statuses[member.number]
         if status.reason == FORWARDED or status.state == "unknown":
@@ -53,17 +103,32 @@ async def prepare_retry(client: AsyncClient, flow: SeenJob, retry_jobs: RetryJob
         elif status.state == "dead" and status.reason not in FORMER_DEAD_LETTERS:
             dead.append(member)
         elif status.state != "acked" and status.state not in UNFINISHED:
-            gone.append(member)
+            retry.gone.append(member)
         elif member.number in acknowledged:
-            gone.append(member)  # The worker first checks whether the member has succeeded since.
-    for queue, own in by_queue(dead).items():
-        await client.redrive(queue, offsets=[member.receipt for member in own])
-    moved: dict[int, Receipt] = {}
+            # The worker first checks whether the member has succeeded since.
+            retry.gone.append(member)
+    retry.dead = await confirmed(journal, dead)
+    redriven = {member.number for member in retry.dead}
+    retry.gone += [member for member in dead if member.number not in redriven]
     for queue, own in by_queue(forwarded).items():
-        copies, lost = await _return_forwarded(client, queue, own, retry_jobs)
-        moved |= copies
-        gone += lost
-    await _record_retry(journal, [member.number for member in gone], moved)
+        jobs = (
+            await _find_forwarded(client, queue, own) if await is_own_queue(journal, queue) else {}
+        )
+        for member in own:
+            job = jobs.get(member.id)
+            if job is not None and is_sent_by(journal.flow, job.call):
+                retry.forwarded.append((member, job))
+            else:
+                retry.gone.append(member)
+    return retry
+
+
+async def prepare_retry(client: AsyncClient, retry: FlowRetry, retry_jobs: RetryJobs) -> None:
+    """Let a dead flow go on from its failed members once it is redriven. Raises: RaftqError."""
+    for queue, own in by_queue(retry.dead).items():
+        await client.redrive(queue, offsets=[member.receipt for member in own])
+    moved, lost = await _return_forwarded(client, retry.forwarded, retry_jobs)
+    await _record_retry(retry.journal, [member.number for member in retry.gone + lost], moved)
 
 
 async def _record_retry(journal: FlowJournal, resend: list[int], moved: dict[int, Receipt]) -> None:
@@ -79,18 +144,16 @@ async def _record_retry(journal: FlowJournal, resend: list[int], moved: dict[int
 
 
 async def _return_forwarded(
-    client: AsyncClient, queue: str, members: list[FlowMember], retry_jobs: RetryJobs
+    client: AsyncClient, forwarded: list[tuple[FlowMember, SeenJob]], retry_jobs: RetryJobs
 ) -> tuple[dict[int, Receipt], list[FlowMember]]:
-    """Retry members that are in the dead-letter queue. Return their copies' receipts, and those not found."""
+    """Retry members that are in a dead-letter queue. Return their copies' receipts, and those not found."""
     finder = JobFinder(client)
-    jobs = await _find_forwarded(client, queue, members)
-    dead = [job for job in jobs.values() if job.state == "dead"]
-    new_ids = await retry_jobs(dead)
+    new_ids = await retry_jobs([job for _, job in forwarded if job.state == "dead"])
     copies: dict[int, Receipt] = {}
     lost: list[FlowMember] = []
-    for member in members:
-        job = jobs.get(member.id)
-        if job is not None and (new := new_ids.get(job.id)):
+    for member, found in forwarded:
+        job: SeenJob | None = found
+        if new := new_ids.get(found.id):
             job = await finder.at(MessageLocation(new.queue, new.partition, new.offset))
         if job is None:
             lost.append(member)

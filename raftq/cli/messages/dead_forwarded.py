@@ -8,7 +8,8 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from raftq.calls.forwarded import DeadLetterOrigin, SubscriptionReturn
+from raftq.calls.forwarded import DeadLetterOrigin, SubscriptionReturn, grants_to_return
+from raftq.calls.grants import NeededGrant, require_grants
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
@@ -26,6 +27,7 @@ from raftq.client.client import AsyncClient
 from raftq.client.results import QueueDescription
 from raftq.endings import DEAD_LETTER_REASONS
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
+from raftq.partial_effects import after_effect
 from raftq.text.plurals import counted
 
 
@@ -112,10 +114,11 @@ def return_letters(
     else:
         _print_result(done)
     if done.unreadable:
-        raise AccessDenied(
-            f"left {counted(done.unreadable, 'letter')} that cannot be decrypted or decoded; "
-            "give the queue's key in RAFTQ_ENCRYPTION_KEYS"
-        )
+        with after_effect(has_effect=done.returned > 0 and not dry_run):
+            raise AccessDenied(
+                f"left {counted(done.unreadable, 'letter')} that cannot be decrypted or decoded; "
+                "give the queue's key in RAFTQ_ENCRYPTION_KEYS"
+            )
 
 
 def _dead_letter_queue(queue: QueueDescription, subscription: str, servers: ServerOptions) -> str:
@@ -130,13 +133,10 @@ def _dead_letter_queue(queue: QueueDescription, subscription: str, servers: Serv
 
 async def _check_permissions(returning: SubscriptionReturn) -> None:
     """Check all the permissions that the command needs, so that one error names all that are missing."""
-    needed = [("receive", returning.holder)]
+    needed = [NeededGrant("receive", returning.holder)]
     if not returning.dry_run:
-        needed += [("send", returning.holder), ("manage", returning.holder)]
-        needed += [("send", returning.origin.queue)]
-    user = await returning.client.whoami()
-    if missing := [f"{each} on {queue}" for each, queue in needed if not user.may(each, queue)]:
-        raise AccessDenied(f"returning these letters also needs {', '.join(missing)}")
+        needed = grants_to_return(holder=returning.holder, queue=returning.origin.queue)
+    await require_grants(returning.client, "returning these letters", needed)
 
 
 async def _run(returning: SubscriptionReturn, *, as_json: bool) -> None:

@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from raftq.calls.aborting import abort_job
+from raftq.calls.aborting import abort_job, check_aborts
 from raftq.calls.aborts import ABORTABLE, WAIT_SECONDS
 from raftq.calls.finding import JobDetails
 from raftq.calls.resolving import find_job
@@ -57,9 +57,11 @@ def abort(
         return state
 
     async def abort_all(client: AsyncClient) -> list[str]:
-        """Abort the jobs. All are looked up first, so that a wrong id changes nothing."""
+        """Abort the jobs. All are checked first, so that a wrong id or a missing grant changes nothing."""
         jobs = [await find_job(client, text, queue) for text in ids]
         distinct = {found.id: found for found in jobs}
+        if len(distinct) > 1:
+            await check_aborts(client, [found.seen for found in distinct.values() if found.seen])
         return await together(abort_one(client, found) for found in distinct.values())
 
     states = with_client(servers, abort_all)

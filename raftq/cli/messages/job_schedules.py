@@ -55,7 +55,7 @@ async def find_schedules(
         warnings.append(POSSIBLY_INCOMPLETE)
     takes_ticks = {each.name for each in summaries if each.config.get("dedup_window_us")}
     search = ScheduleSearch(client)
-    await search.read_notes({each.name: each for each in queues}, [each.name for each in summaries])
+    await search.read_notes({each.name: each for each in queues}, summaries)
     await search.read_newest_ticks(
         each.name for each in queues if each.published and each.name in takes_ticks
     )

@@ -85,7 +85,10 @@ class RaftqBackend(BaseTaskBackend):
             cluster = shared_queues(self.alias, self.options, timeout_max=fates.ASK_SECONDS)
         except RaftqError:  # A process that only reads results may have no URL or credentials.
             return UNKNOWN
-        return fates.status_at(cluster, position, detects_forgotten=detects_forgotten)
+        is_declared = position.queue in {self.settings.queue_prefix + name for name in self.queues}
+        return fates.status_at(
+            cluster, position, is_declared=is_declared, detects_forgotten=detects_forgotten
+        )
 
     @cached_property
     def _outbox_rows(self) -> OutboxRows:

@@ -4,11 +4,13 @@ The stored record alone is not enough: no worker sees a task expire, or being ca
 """
 
 import time
+from functools import partial
 from typing import Final
 from weakref import WeakKeyDictionary
 
 import msgspec
 
+from raftq.calls.ownership import OwnerLookup
 from raftq.client.administration.message_status import UNKNOWN
 from raftq.client.message import BaseMessage
 from raftq.client.producing.outgoing import SentBatch
@@ -26,6 +28,10 @@ _OUTAGE_SECONDS: Final = 5.0
 FORGOTTEN: Final = MessageStatus("unknown", reason="forgotten")
 """The task has ended long ago, in a queue that was neither deleted nor replaced since."""
 
+_OWNERS_SECONDS: Final = 10.0
+"""How long a lookup of the queues' applications is reused."""
+
+_owners: Final = WeakKeyDictionary[BackendQueues, tuple[OwnerLookup, float]]()
 _failed_at: Final = WeakKeyDictionary[BackendQueues, float]()
 
 
@@ -67,17 +73,23 @@ def position_of(message: BaseMessage) -> TaskPosition:
 
 
 def status_at(
-    cluster: BackendQueues, position: TaskPosition, *, detects_forgotten: bool = False
+    cluster: BackendQueues,
+    position: TaskPosition,
+    *,
+    is_declared: bool,
+    detects_forgotten: bool = False,
 ) -> MessageStatus:
     """Return the message's status. It is "unknown" in an outage, on older nodes and in a federation.
 
     Only with `detects_forgotten`, which can cost another request, may it be `FORGOTTEN`.
+    A stored record can name any queue. Unless the backend declares it, it must belong to the application.
     """
     failed_at = _failed_at.get(cluster)
     is_down = failed_at is not None and time.monotonic() - failed_at < _OUTAGE_SECONDS
     if is_down or cluster.queues.settings.is_federated:
         return UNKNOWN
-    request = cluster.thread.client.message_status(
+    request = partial(
+        cluster.thread.client.message_status,
         position.queue,
         [receipt_at(position.partition, position.offset, position.batch)],
         subscription=position.subscription,
@@ -85,7 +97,9 @@ def status_at(
         queue_id=position.queue_id if position.batch is None else None,
     )
     try:
-        statuses: list[MessageStatus] = cluster.thread.run(request)
+        if not is_declared and not _is_own(cluster, position.queue):
+            return UNKNOWN
+        statuses: list[MessageStatus] = cluster.thread.run(request())
         if detects_forgotten and statuses[0].state == "unknown":
             queue = cluster.thread.run(cluster.thread.client.describe_queue(position.queue))
             return FORGOTTEN if queue.id == position.queue_id else UNKNOWN
@@ -94,3 +108,12 @@ def status_at(
             _failed_at[cluster] = time.monotonic()
         return UNKNOWN
     return statuses[0]
+
+
+def _is_own(cluster: BackendQueues, queue: str) -> bool:
+    """Return whether the queue belongs to the backend's application. Raises: RaftqError."""
+    lookup, created_at = _owners.get(cluster, (None, 0.0))
+    if lookup is None or time.monotonic() - created_at >= _OWNERS_SECONDS:
+        lookup = OwnerLookup(cluster.thread.client)
+        _owners[cluster] = lookup, time.monotonic()
+    return cluster.thread.run(lookup.belongs_to(cluster.queues.settings.queue_prefix, queue))

@@ -51,7 +51,7 @@ async def overview(visit: Visit, params: Params) -> Context:
         await census.count_successes(_FURTHER_MAX, _FURTHER_SECONDS)
     else:
         await census.count_successes(FINISHED_MAX, _FINISHED_SECONDS)
-    found = await _schedules(visit, readable, census, None if name else all_stats)
+    found = await _schedules(visit, readable, census)
     schedules = [
         each
         for each in found.schedules
@@ -125,18 +125,15 @@ async def _stats(visit: Visit, name: str) -> list[QueueStats]:
     return found
 
 
-async def _schedules(
-    visit: Visit, readable: list[QueueStats], census: JobCensus, all_stats: list[QueueStats] | None
-) -> ScheduleSearch:
+async def _schedules(visit: Visit, readable: list[QueueStats], census: JobCensus) -> ScheduleSearch:
     search = ScheduleSearch(visit.client)
     queues = {each.name: each for each in readable}
     with_jobs = {queue for queue, _ in census.tasks}
     with_jobs.update(each.queue for each in census.successes.values() if each.seen_tasks)
     try:
         async with asyncio.timeout(_SCHEDULES_SECONDS):
-            everything = all_stats or await visit.client.list_queues()
             # Workers record their schedules in notes. A tick is the message of one scheduled run.
-            await search.read_notes(queues, [each.name for each in everything])
+            await search.read_notes(queues, await visit.client.list_queues())
             await search.read_newest_ticks(sorted(with_jobs & queues.keys()))
     except (TimeoutError, RaftqError):
         search.problems.append("not all schedules were read in time; try `raftq job schedules`")

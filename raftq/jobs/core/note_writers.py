@@ -25,7 +25,7 @@ import msgspec
 
 from raftq.calls.format import MalformedTask, call_id_at, decode
 from raftq.calls.ids import JobId
-from raftq.calls.job_logs import call_digest, labeled_prefix
+from raftq.calls.job_logs import call_digest
 from raftq.calls.log_names import APPLICATION_LOGS, FAILURES_LOG, SCHEDULES_LOG
 from raftq.calls.notes import (
     HEARTBEAT_SECONDS,
@@ -37,6 +37,7 @@ from raftq.calls.notes import (
     last_noted_ticks,
     read_worker_notes,
 )
+from raftq.calls.ownership import labeled_prefix
 from raftq.calls.seen import job_id_of
 from raftq.client import tracing
 from raftq.client.borrowed_keys import borrow_key

@@ -74,7 +74,9 @@ class FlowConsumer:
         self._client = client
         self._settings = settings
         self._tasks = tasks
-        self._application = application_with(settings)
+        self._application = application_with(settings)._replace(
+            declared_queues=tasks.declared_queues
+        )
         self._name = settings.queue(FLOWS_QUEUE)
         self._queues = TaskQueues(client, settings, partial(tasks.new_queue, settings))
         self._results = ResultLog(client, self._queues)

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from raftq.calls.flows.member_errors import NAMED_MAX
 from raftq.calls.flows.state import FailedMember
 from raftq.calls.format import Call
 from raftq.client.results import MessageStatus
@@ -27,8 +28,6 @@ _NO_OUTCOME_TEXT: Final = (
     "it was acknowledged, but its outcome was not stored within unknown_task_timeout, or is older "
     "than results_ttl"
 )
-_ERROR_LENGTH_MAX: Final = 500
-_NAMED_MAX: Final = 3
 
 
 def needs_records(status: MessageStatus) -> bool:
@@ -39,7 +38,10 @@ def needs_records(status: MessageStatus) -> bool:
 def ending_of(
     job_id: str, call: Call, status: MessageStatus, records: Sequence[bytes]
 ) -> JobOutcome | FailedMember:
-    """Return the outcome of a job that has succeeded, or else its failure."""
+    """Return the outcome of a job that has succeeded, or else its failure.
+
+    The failure lacks the job's error, because those who may read the flow's error need no grant on its queue.
+    """
     assert call.id is not None
     own = latest_outcome(records, job_id, call.id)
     has_failed = own is not None and own.state != "acked"
@@ -49,12 +51,11 @@ def ending_of(
         return own
     if copy := success_of_copy(records, job_id, call.id):
         return copy
-    reason, error = status.reason, status.error
     if own is not None and has_failed:
-        reason, error = reason or own.reason, own.error
-    elif status.state == "unknown":
-        reason, error = FORGOTTEN, _FORGOTTEN_TEXT
-    return FailedMember(id=job_id, task=call.task, reason=reason, error=error[:_ERROR_LENGTH_MAX])
+        return FailedMember(id=job_id, task=call.task, reason=status.reason or own.reason)
+    if status.state == "unknown":
+        return FailedMember(id=job_id, task=call.task, reason=FORGOTTEN, error=_FORGOTTEN_TEXT)
+    return FailedMember(id=job_id, task=call.task, reason=status.reason)
 
 
 def without_outcome(job_id: str, call: Call) -> FailedMember:
@@ -74,6 +75,6 @@ def any_success(call: Call, records: Sequence[bytes]) -> JobOutcome | None:
 
 def describe_failures(step: int, failed: Sequence[FailedMember]) -> str:
     """Return the reason with which a flow is dead-lettered. `step` counts from 0."""
-    named = "; ".join(map(str, failed[:_NAMED_MAX]))
-    more = f"; and {len(failed) - _NAMED_MAX} more" if len(failed) > _NAMED_MAX else ""
+    named = "; ".join(map(str, failed[:NAMED_MAX]))
+    more = f"; and {len(failed) - NAMED_MAX} more" if len(failed) > NAMED_MAX else ""
     return f"step {step + 1} has failed: {named}{more}"

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from raftq.backoff import Backoff
 from raftq.calls.flows.abort import stop_members, stop_members_in_doubt
 from raftq.calls.flows.journal import FlowJournal, now, read_results
-from raftq.calls.flows.members import FlowMember, members_of, statuses_of
+from raftq.calls.flows.members import FlowMember, confirmed, members_of, statuses_of
 from raftq.calls.flows.plan import FLOW_TASK, FlowPlan
 from raftq.calls.flows.state import (
     Blocked,
@@ -221,7 +221,7 @@ class FlowRunner:
 
     async def _statuses(self, members: Sequence[FlowMember]) -> dict[int, MessageStatus]:
         await self._require_grants(members)
-        return await statuses_of(self._client, members)
+        return await statuses_of(self._journal, members)
 
     async def _require_grants(self, members: Sequence[FlowMember]) -> None:
         """Check the permissions first, as refused requests would fill the audit trail. Raises: RaftqError."""
@@ -462,7 +462,8 @@ class FlowRunner:
     async def _unfinished(self) -> list[FlowMember]:
         members = self.members()
         statuses = await self._statuses(members)
-        return [each for each in members if statuses[each.number].state in UNFINISHED]
+        unfinished = [each for each in members if statuses[each.number].state in UNFINISHED]
+        return await confirmed(self._journal, unfinished)  # The abort has not stopped the others.
 
     def _own_outcome(self) -> JobOutcome:
         message = self._lease.message

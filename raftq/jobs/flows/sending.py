@@ -24,6 +24,8 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from raftq.calls.flows.journal import FlowJournal, now
+from raftq.calls.flows.member_errors import MemberErrors
+from raftq.calls.flows.members import by_queue, members_of
 from raftq.calls.flows.plan import FLOW_TASK, FlowPlan, PlannedCall
 from raftq.calls.flows.state import Intent, MemberReceipts, Sent, seconds_to_resend
 from raftq.calls.format import InFlow
@@ -318,6 +320,10 @@ class FlowCalls:
         call_id = hashlib.sha256(death.encode(errors="backslashreplace")).hexdigest()[:32]
         call = replace(planned.call, id=call_id)
         outgoing = outgoing_of(planned, call, dedup_id=call_id, headers=self._headers)
+        # The errors of encrypted jobs must not be stored in the clear.
+        if queues[planned.queue].config.get("encrypted") or not await self._has_encrypted_failure():
+            errors = MemberErrors(self._journal.client, self._journal.application)
+            cause = await errors.added_to(cause)
         failure = Failure(job_id=str(self._journal.flow), task=FLOW_TASK, error=cause)
         outgoing = with_failure(outgoing, failure, call_bytes_max(queues[planned.queue].config))
         await self._lease.confirm()
@@ -325,3 +331,17 @@ class FlowCalls:
             await self._targets.queues.send(outgoing)
         except RaftqError as error:
             raise send_error(error) from error
+
+    async def _has_encrypted_failure(self) -> bool:
+        """Return whether a member that has not succeeded is, or may be, in an encrypted queue."""
+        journal = self._journal
+        members = members_of(self._plan, journal.state.placed, journal.application.prefix)
+        if any(member.planned.queue in self._plan.encrypted_queues for member in members):
+            return True
+        for queue in by_queue(members):
+            try:
+                if (await journal.client.get_queue(queue)).config.get("encrypted"):
+                    return True
+            except (AccessDenied, InvalidArgument, QueueNotFound):
+                return True
+        return False

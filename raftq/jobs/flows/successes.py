@@ -115,7 +115,7 @@ class DeadFlows:
         members = members_of(plan, journal.state.placed, self._application.prefix)
         for queue_name in dict.fromkeys(member.planned.queue for member in members):
             await self._targets.require_grant(queue_name)
-        statuses = await statuses_of(self._client, members)
+        statuses = await statuses_of(journal, members)
         ended = [member for member in members if needs_records(statuses[member.number])]
         for start in range(0, len(ended), READS_AT_ONCE):
             part = ended[start : start + READS_AT_ONCE]

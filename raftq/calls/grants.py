@@ -1,0 +1,62 @@
+"""Checks the grants of an action of several steps before its first write.
+
+Nodes authorize each request by itself, so a refusal of a later step would leave the earlier ones done. An
+action therefore first reads what it has to change, and lists the grants for exactly that. A grant that only
+other calls would use is not demanded.
+"""
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from raftq.client.client import BaseClient
+from raftq.client.compat.older_nodes import lacks_operation
+from raftq.errors import AccessDenied, RaftqError
+from raftq.security.permissions import UNRESTRICTED, User
+
+
+class NeededGrant(NamedTuple):
+    """A permission on a queue. With `subscription`, a grant on that subscription is enough."""
+
+    permission: str
+    queue: str
+    subscription: str | None = None
+
+    def __str__(self) -> str:
+        return f"{self.permission} on {self.queue}"
+
+
+async def current_user(client: BaseClient[Any]) -> User:
+    """Return the client's user with their grants. Raises: RaftqError."""
+    try:
+        return await client.whoami()
+    except RaftqError as error:
+        if not lacks_operation(error):
+            raise
+        return UNRESTRICTED  # Such a node has no users.
+
+
+async def require_grants(
+    client: BaseClient[Any], action: str, needed: Iterable[NeededGrant]
+) -> None:
+    """Refuse the action with one error that names all missing grants. Raises: AccessDenied, RaftqError."""
+    distinct = dict.fromkeys(needed)
+    if not distinct:
+        return
+    user = await current_user(client)
+    if missing := [str(grant) for grant in distinct if not user.may(*grant)]:
+        raise AccessDenied(f"{action} also needs {', '.join(missing)}")
+
+
+class CheckedGrants:
+    """Remembers the grants that `require_grants` has found, for an action that cannot afford a request each time."""
+
+    def __init__(self, client: BaseClient[Any], action: str) -> None:
+        self._client = client
+        self._action = action
+        self._found: set[NeededGrant] = set()
+
+    async def require(self, *needed: NeededGrant) -> None:
+        """Refuse the action if a grant is missing. Raises: AccessDenied, RaftqError."""
+        unchecked = [grant for grant in needed if grant not in self._found]
+        await require_grants(self._client, self._action, unchecked)
+        self._found.update(unchecked)
