@@ -168,6 +168,13 @@ class Disk(Protocol):
         """
         ...
 
+    def try_write(self, done: Callable[[OSError | None], None]) -> None:
+        """Create, sync and delete a small file off the event loop. `done` is called later, on the loop.
+
+        At most one may be outstanding. If it hangs, it delays neither other work nor `unlock`.
+        """
+        ...
+
     def free_bytes(self) -> int: ...
 
     def lock(self) -> None:

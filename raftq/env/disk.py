@@ -10,7 +10,7 @@ Rules
    A file that is still open or linked elsewhere stays intact, and is freed with its last reference.
    Until it is empty, a file keeps a name. The kernel frees a killed process's unlinked files before it
    closes its sockets, which would delay failover.
-4. `unlock` waits for the background work and stops it. The disk must not be used afterwards.
+4. `unlock` waits for the background work, except `try_write`, and stops it. The disk must not be used afterwards.
 5. Files that root creates are given to the owner of the data directory.
 6. Inside `retrying_reads`, a failed read is repeated, which blocks. That is for a node that serves nobody yet.
 """
@@ -34,9 +34,9 @@ from raftq.env.clock import monotonic_seconds
 from raftq.env.descriptors import DescriptorReserve
 from raftq.env.disk_threads import DiskThreads, Done, Work
 from raftq.env.owner import owner_of
-from raftq.env.threads import Promise, close_descriptor
+from raftq.env.threads import Promise, RealThread, close_descriptor
 from raftq.errors import InvalidArgument
-from raftq.limits import IOV_MAX, MIB
+from raftq.limits import IOV_MAX, KIB, MIB
 
 SyncMethod = Literal["aio", "threads"]
 
@@ -57,6 +57,10 @@ FREED_LOW_SPACE_BYTES = 2 * 1024 * MIB
 
 DISCARDED_PREFIX = "discarded-"
 """Files in the root that wait to be freed. `names` omits them."""
+
+_TRIAL_NAME = f"{DISCARDED_PREFIX}{0:016x}"
+"""The file of `try_write`. With this prefix, every release removes one that a crash has left in the root."""
+_TRIAL_BYTES = 4 * KIB
 
 _ZEROS = bytes(ZEROS_STEP_BYTES)
 
@@ -345,6 +349,45 @@ class RealDisk:
             self._threads.submit(work, done)
         else:  # From a completion that `unlock` delivers.
             done(OSError(errno.ECANCELED, "the data directory is being closed"))
+
+    def try_write(self, done: Done) -> None:
+        loop = asyncio.get_running_loop()
+
+        def work() -> None:
+            error = None
+            try:
+                for directory in self._volumes():
+                    self._write_and_delete(directory / _TRIAL_NAME)
+            except OSError as failure:
+                error = failure
+            with contextlib.suppress(RuntimeError):  # The loop has been closed meanwhile.
+                loop.call_soon_threadsafe(done, error)
+
+        # Not on the pools: a hung sync would take a thread from the logs, and `unlock` joins those.
+        try:
+            RealThread(work, name="raftq-trial")
+        except RuntimeError as error:
+            loop.call_soon(done, OSError(errno.EAGAIN, str(error)))
+
+    def _volumes(self) -> list[pathlib.Path]:
+        """The root, and one group's directory on each other file system that is mounted or linked there."""
+        volumes = {self._root.stat().st_dev: self._root}
+        for name in self.names(""):
+            if name.startswith("group-") and name.removeprefix("group-").isdigit():
+                with contextlib.suppress(FileNotFoundError):  # Its replica has just been dropped.
+                    volumes.setdefault(self._full(name).stat().st_dev, self._full(name))
+        return list(volumes.values())
+
+    def _write_and_delete(self, full: pathlib.Path) -> None:
+        full.unlink(missing_ok=True)
+        fd = self._reserve.call(partial(self._create, full, os.O_WRONLY | os.O_CLOEXEC))
+        try:
+            # Random bytes, because a file system that compresses would store no zeros.
+            os.pwrite(fd, secrets.token_bytes(_TRIAL_BYTES), 0)
+            sync_data(fd)
+        finally:
+            self._reserve.close(fd)
+            full.unlink(missing_ok=True)
 
     def free_bytes(self) -> int:
         """The free space, or its last known value after an error. If the disk has failed, a write reports that."""

@@ -66,6 +66,7 @@ from raftq.server.admin.queues import QueueOperations
 from raftq.server.admin.scaling import ScalingOperations
 from raftq.server.admin.status import StatusOperations
 from raftq.server.admin.stop_notices import StopNotices
+from raftq.server.admin.trial import TrialOperations
 from raftq.server.admin.why import WhyOperation
 from raftq.server.backup.catalog import BackupCatalog
 from raftq.server.backup.cuts import BackupCuts
@@ -333,6 +334,7 @@ class Node:
         add(QueueOperations(health, old, pacer, controller.node_states))
         add(ScalingOperations(controller, health, moves))
         add(StopNotices(calls))
+        add(TrialOperations(context, calls))
         add(AbandonOperation(controller, search))
         self.join = add(JoinOperation(context, router, members))
         add(DescribeOperation(stats))

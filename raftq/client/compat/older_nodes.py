@@ -10,7 +10,7 @@ from raftq.errors import InvalidArgument, ProtocolError, RaftqError, Unsupported
 
 
 def lacks_operation(error: RaftqError) -> bool:
-    return isinstance(error, ProtocolError) and "no operation is called" in str(error)
+    return ops.is_unknown_operation(error)
 
 
 def lacks_field(error: RaftqError, name: str | None = None) -> bool:

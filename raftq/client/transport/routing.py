@@ -420,14 +420,21 @@ class Router(ConnectionPool):
 
     async def tell_all(self, request: ops.Call[ops.Reply], seconds: float) -> None:
         """Send a request once to every node, and pass over those that fail or take longer than `seconds`."""
+        await self.ask_all(request, seconds)
 
-        async def tell(address: Address) -> None:
+    async def ask_all(self, request: ops.Call[ops.Reply], seconds: float) -> list[ops.Reply]:
+        """Like `tell_all`, and return the replies."""
+        replies: list[ops.Reply] = []
+
+        async def ask(address: Address) -> None:
             with suppress(RaftqError, NotLeader, Moved):
-                await self._control(await self.to_address(address, seconds), request, seconds)
+                connection = await self.to_address(address, seconds)
+                replies.append(await self._control(connection, request, seconds))
 
         await self._fetch_metadata(None)
         addresses = dict.fromkeys([*self.node_addresses(), *self._servers.addresses])
-        await together(map(tell, addresses))
+        await together(map(ask, addresses))
+        return replies
 
     async def _ask_others(
         self, asked: Connection, request: ops.Call[ops.Reply], seconds: float

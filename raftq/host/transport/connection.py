@@ -237,8 +237,9 @@ class PeerConnection(BufferedProtocol):
     def _respond_to_hello(self, hello: handshake.PeerHello) -> None:
         peers = self._peers
         version = handshake.choose_version(hello.versions)
-        peers.events.check_self(hello)
-        peers.check(hello, None)
+        if not self._is_own_probe(hello):
+            peers.events.check_self(hello)
+            peers.check(hello, None)
         # The lineage is the history of the caller's data directory. A probe wants no link.
         is_probe = hello.lineage is not None and hello.lineage.is_probe
         # This node may have another member's old address. A link would replace the caller's good one.
@@ -257,6 +258,13 @@ class PeerConnection(BufferedProtocol):
             self._establish(hello)
         else:
             self._transport.close()
+
+    def _is_own_probe(self, hello: handshake.PeerHello) -> bool:
+        """Whether this process is trying its own address."""
+        if hello.node != self._peers.identity.name or hello.lineage is None:
+            return False
+        own = self._peers.events.lineage(hello.node)
+        return hello.lineage.is_probe and own is not None and hello.lineage.run == own.run
 
     def _is_for_another_node(self, hello: handshake.PeerHello) -> bool:
         expected = hello.lineage.expects if hello.lineage else None

@@ -119,6 +119,34 @@ class Links(Peers):
             probe.close()
         return welcome
 
+    async def try_connect(self, node: str, seconds: float) -> str | None:
+        """Connect to a member as a dial would, but leave its link alone. Return why that failed, or None.
+
+        The member may be this node. The cluster's feature level must have lineages, which mark a probe.
+        """
+        member = self.identity.member(node)
+        if member is None:
+            return "it is no longer a member"
+        hello = self.hello(node, self.direct_hello_size(node), is_probe=True)
+        probe = ProbeConnection(hello, self.loop)
+        self._probes[probe] = None
+        try:
+            async with asyncio.timeout(seconds):
+                await self._network.connect(member.host, member.port, lambda: probe)
+                welcome = await probe.welcome
+        except OSError as error:
+            return error.strerror or str(error) or f"no response within {seconds:.0f} s"
+        finally:
+            del self._probes[probe]
+            probe.close()
+        if welcome is None:
+            return probe.failure
+        if welcome.node != node:
+            return other_node_text(node, welcome.node)
+        if (welcome.cluster, welcome.incarnation) != (self.identity.cluster, member.incarnation):
+            return "a node with another data directory answers there"
+        return None
+
     async def _open(self, member: Member, factory: ProtocolFactory) -> None:
         """Connect to the member, within a timeout that varies by attempt. Raises: OSError, also TimeoutError."""
         timeouts = self._timeouts.get(member.name, 0)

@@ -6,7 +6,7 @@ sessions          sessions, tenants
 cluster           cluster, join, discovery, scaling, abandon, stop_notices
 partition moves   partition_moves, partition_export, partition_import, departures, move_steps, move_checks,
                   damage_check
-inspection        status, racks, cluster_facts, describe, moved_erasure, queue_stats, keys, paging
+inspection        status, racks, cluster_facts, trial, describe, moved_erasure, queue_stats, keys, paging
 of messages       message_details, message_states, message_status, forgotten_outcomes
 of Raft logs      log_export, log_lease_operations
 `queue why`       why, reasons, limit_reasons, topic_reasons

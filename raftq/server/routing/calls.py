@@ -217,9 +217,16 @@ class NodeCalls:
 
     async def responding(self, nodes: Iterable[str], fields: ops.Call[Reply]) -> dict[str, Reply]:
         """Run an operation on each of the nodes, perhaps this one too; leave out those that fail."""
+        results = await self.on_nodes(nodes, fields)
+        return {name: each for name, each in results.items() if not isinstance(each, WireError)}
+
+    async def on_nodes(
+        self, nodes: Iterable[str], fields: ops.Call[Reply]
+    ) -> dict[str, Reply | WireError]:
+        """Like `responding`, but with the errors of those that fail."""
         names, own = list(nodes), self._context.config.name
         results = await self._collect([(fields, None if name == own else name) for name in names])
-        return {names[at]: each for at, each in results.items() if not isinstance(each, WireError)}
+        return {names[at]: each for at, each in results.items()}
 
     async def all_peers(self, fields: ops.Call[Reply]) -> list[Reply]:
         """Run an operation on every linked peer. Raises: Busy if one fails."""

@@ -33,6 +33,7 @@ from raftq.sim.environment.file import SECTOR_BYTES, Inode, finish_sync
 UNLIMITED_BYTES = 1 << 50
 SYNC_MICROS = Micros(500)
 PREPARE_MICROS = Micros(2_000)
+TRIAL_PATH = "discarded-trial"
 
 Done = Callable[[OSError | None], None]
 CallLater = Callable[[Micros, Callable[[], None]], object]
@@ -67,6 +68,7 @@ class SimFile:
         self._check()
         length = sum(map(len, vectors))
         disk, inode = self._disk, self._inode
+        disk.check_writable(self.path)
         if disk.step("write", self.path):
             self._write_part(position, vectors, disk.entropy.below(length + 1) if length else 0)
             raise SimulatedCrash
@@ -178,6 +180,10 @@ class SimDisk:
         """Called with a file's path before a fault damages it, and with "" before all are lost."""
         self.unreadable: set[str] = set()
         """Reads of paths that contain one of these fail with EIO."""
+        self.is_read_only = False
+        """Writing and creating files fails with EROFS."""
+        self.has_inodes = True
+        """Without any, creating a file fails with ENOSPC."""
         self._names: dict[str, Inode] = {}
         self._durable_names: dict[str, Inode] = {}
         self._changes: list[tuple[str, str, str, Inode]] = []
@@ -211,6 +217,8 @@ class SimDisk:
             if path in self._names:
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
             self._check_parent(path)
+            if error := self._creation_error(path):
+                raise error
             self.cut("create", path)
             self._create(path)
         return SimFile(self, path, self._inode(path), self.epoch)
@@ -223,6 +231,9 @@ class SimDisk:
         del written
         assert path not in self._names, f"{path} exists"
         self._check_parent(path)
+        if error := self._creation_error(path):
+            self.call_later(self.prepare_delay, lambda: done(error))
+            return
         self.cut("prepare", path)
         inode = self._create(path)
         inode.preparing = size
@@ -335,6 +346,29 @@ class SimDisk:
 
         self.call_later(Micros(self.sync_delay + self._slow_micros), run)
 
+    def try_write(self, done: Done) -> None:
+        epoch = self.epoch
+
+        def end(error: OSError | None) -> None:
+            if TRIAL_PATH in self._names:
+                self.remove(TRIAL_PATH)
+            done(error)
+
+        def begin() -> None:
+            if epoch != self.epoch:
+                return
+            try:
+                if TRIAL_PATH in self._names:
+                    self.remove(TRIAL_PATH)
+                file = self.open(TRIAL_PATH, create=True)
+                file.write(0, [bytes(SECTOR_BYTES)])
+            except OSError as error:
+                end(error)
+            else:
+                file.sync(end)
+
+        self.call_later(Micros(0), begin)
+
     def free_bytes(self) -> int:
         return max(0, self.capacity_bytes - self.used_bytes)
 
@@ -355,6 +389,16 @@ class SimDisk:
     def _check_parent(self, path: str) -> None:
         if path.rpartition("/")[0] not in self._directories:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
+
+    def check_writable(self, path: str) -> None:
+        if self.is_read_only:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS), path)
+
+    def _creation_error(self, path: str) -> OSError | None:
+        if self.has_inodes and not self.is_read_only:
+            return None
+        code = errno.EROFS if self.is_read_only else errno.ENOSPC
+        return OSError(code, os.strerror(code), path)
 
     def _create(self, path: str) -> Inode:
         inode = Inode()

@@ -15,7 +15,7 @@ import asyncio
 import errno
 import random
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from raftq.env import Buffer, Listener, ProtocolFactory
 from raftq.sim.environment.entropy import generator
@@ -54,6 +54,8 @@ class Fabric:
         """The slow links, by source and target. A link may be replaced, but not removed."""
         self.packet_limits: dict[tuple[str, str], int] = {}
         """The largest packet that passes, in bytes, by source and target."""
+        self.firewall: dict[tuple[str, str], Literal["refuse", "drop"]] = {}
+        """What happens to new connections, by source and target. Established ones go on working."""
         self.watcher: StreamWatcher | None = None
         self._latency = self._usual_latency = latency or Latency()
         self._draw = self.random.random
@@ -107,6 +109,7 @@ class Fabric:
                 self.block(other, one)
 
     def heal(self) -> None:
+        self.firewall.clear()
         for source, target in tuple(self._blocked):
             self.unblock(source, target)
         for source, target in tuple(self.packet_limits):
@@ -283,12 +286,13 @@ class SimNetwork:
             raise OSError(errno.EHOSTUNREACH, "No route to host", host)
         for wait in CONNECT_WAITS_SECONDS:
             await asyncio.sleep(wait + fabric.one_way_seconds(self._host, target))
-            if fabric.is_open_both_ways(self._host, target):
+            rule = fabric.firewall.get((self._host, target))
+            if rule != "drop" and fabric.is_open_both_ways(self._host, target):
                 break
         else:
             raise TimeoutError(errno.ETIMEDOUT, "Connection timed out", f"{host}:{port}")
         listener = fabric.listener(target, port)
-        if listener is None:
+        if listener is None or rule == "refuse":
             await asyncio.sleep(fabric.one_way_seconds(target, self._host))
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused", f"{host}:{port}")
         end = fabric.join(self._process, (self._host, fabric.next_port(self._host)), listener)

@@ -30,7 +30,7 @@ Rules:
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raftq.errors import ProtocolError
+from raftq.errors import ProtocolError, RaftqError
 from raftq.wire.operations.backups import *
 from raftq.wire.operations.cluster import *
 from raftq.wire.operations.declaration import *
@@ -77,3 +77,8 @@ def check_request(request: Mapping[str, Any]) -> AnyOperation:
         raise ProtocolError(f"no operation is called {str(name)[:80]!r}; upgrade the older side")
     operation.check(request)
     return operation
+
+
+def is_unknown_operation(error: RaftqError) -> bool:
+    """Whether the error is how a node refuses an operation that its release lacks."""
+    return isinstance(error, ProtocolError) and "no operation is called" in str(error)

@@ -64,3 +64,25 @@ CLUSTER_FACTS = Operation(
 release. `tokens` has those that expire. While a link is cut, `neighbours` has the nodes that each reaches directly.
 `failed` has the nodes that are past the down timeout and not draining, each with the groups that wait for it because a
 rebuild would give one host their majority. Release 0.8.0 omits it."""
+
+
+class NodeTrial(TypedDict):
+    """One node's trial. Each step has why it failed, or null if it passed, and is absent until it has ended.
+
+    `disk` creates, syncs and deletes a file. `peers` connects afresh to each directly linked peer, from feature
+    level 3. If one of those fails, `itself` connects to the node's own peer address.
+    """
+
+    disk: NotRequired[str | None]
+    peers: dict[str, str | None]
+    itself: NotRequired[str | None]
+    is_pending: bool
+
+
+ClusterTrial = TypedDict("ClusterTrial", {"nodes": dict[str, NodeTrial | None]})
+CLUSTER_TRIAL = Operation("cluster_trial", Empty, ClusterTrial, "admin", audit="denials")
+"""Has every linked node run its trial, unless it has just done so. `nodes` has those that responded, with null
+for a release without a trial. It waits for about a second; ask again while one `is_pending`."""
+
+NODE_TRIAL = Operation("node_trial", Empty, NodeTrial, "node")
+"""The node's part of `cluster_trial`."""
