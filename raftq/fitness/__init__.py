@@ -4,6 +4,7 @@
     facts         what is known, and why the rest is not
     assess        applies every rule to the facts
     survival      the verdict: whether the cluster would survive losing a node, a host or a rack
+    trial         has the nodes try their disks and connections
     replication   the risks to quorums
     storage       the risks of disks and backups
     access        the risks of ports, certificates and logins

@@ -18,6 +18,7 @@ RULES: Final[dict[str, Callable[[Facts, Remedies], Iterator[Risk]]]] = {
     "node_down": replication.node_down,
     "rebuild_waiting": replication.rebuild_waiting,
     "replica_behind": replication.replica_behind,
+    "trial_failed": replication.trial_failed,
     "cut_link": replication.cut_link,
     "single_copy": replication.single_copy,
     "shared_host": replication.shared_host,

@@ -12,6 +12,7 @@ from raftq.fitness.report import SHOWN_MAX
 from raftq.ids import GroupId, ReplicaId
 from raftq.placement.hosts import host_of
 from raftq.placement.quorum import DOWN, Quorum
+from raftq.placement.trial import TrialResults
 from raftq.text.plurals import abridged
 from raftq.wire import operations as ops
 
@@ -26,6 +27,9 @@ class Missing(NamedTuple):
     reason: str
     is_outage: bool = False
     """Whether the cluster should have responded, and did not."""
+
+
+_NOT_TRIED: Final = Missing("The nodes were not tried.")
 
 
 class Unknown(Exception):
@@ -46,6 +50,7 @@ class Facts:
     status: ops.Status
     cluster: ops.ClusterFacts | Missing
     queues: list[ops.NamedSample] | Missing
+    trial: TrialResults | Missing = _NOT_TRIED
 
     @cached_property
     def hosts(self) -> dict[str, str]:

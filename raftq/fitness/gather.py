@@ -1,11 +1,12 @@
 """Requests the facts for `raftq cluster check` from a cluster, with the client's permissions.
 
-It changes nothing in the cluster.
+It changes nothing in the cluster: the nodes delete the files of their trials.
 """
 
 import asyncio
+from collections.abc import Awaitable
 from dataclasses import replace
-from typing import Final
+from typing import Final, TypeVar
 
 from raftq import levels
 from raftq.client.client import AsyncClient
@@ -13,7 +14,9 @@ from raftq.client.compat import older_nodes
 from raftq.errors import RaftqError
 from raftq.fitness.facts import Facts, Missing
 from raftq.fitness.replication import is_stopped
+from raftq.fitness.trial import TRIAL_SECONDS, run_trials
 from raftq.ids import METADATA_GROUP
+from raftq.placement.trial import TrialResults
 from raftq.wire import operations as ops
 
 _RETRIES: Final = 4
@@ -21,11 +24,20 @@ _RETRY_SECONDS: Final = 0.5
 _NO_QUORUM: Final = Missing("This cannot be seen while a group has no quorum.")
 _NO_PERMISSION: Final = Missing("This needs the admin permission.")
 
+_Result = TypeVar("_Result")
 
-async def gather(client: AsyncClient, seconds: float, *, retries: int = _RETRIES) -> Facts:
+
+async def gather(
+    client: AsyncClient,
+    seconds: float,
+    *,
+    retries: int = _RETRIES,
+    trial_seconds: float = TRIAL_SECONDS,
+) -> Facts:
     """Return the facts. Whatever fails, or has no response within `seconds`, is `Missing`.
 
     It repeats the requests up to `retries` times, so that an ordinary election is not reported.
+    It waits for the nodes' trials for `trial_seconds`.
 
     Raises: RaftqError if no node even returns its status.
     """
@@ -35,6 +47,7 @@ async def gather(client: AsyncClient, seconds: float, *, retries: int = _RETRIES
             break
         await asyncio.sleep(_RETRY_SECONDS)
         facts = await _without_queues(client, seconds)
+    facts = replace(facts, trial=await _trial(client, facts, seconds, trial_seconds))
     if isinstance(facts.queues, Missing):
         return facts
     if any(map(is_stopped, facts.quorums)):
@@ -70,6 +83,14 @@ async def _cluster_facts(
     return await _call(client, ops.CLUSTER_FACTS(), seconds)
 
 
+async def _trial(
+    client: AsyncClient, facts: Facts, seconds: float, trial_seconds: float
+) -> TrialResults | Missing:
+    if isinstance(facts.cluster, Missing):
+        return facts.cluster
+    return await _within(run_trials(client, facts.status, trial_seconds), trial_seconds + seconds)
+
+
 def _is_settling(facts: Facts) -> bool:
     """Return whether groups are being created or electing leaders, or a running replica cannot vote."""
     return len(facts.quorums) < 2 or any(
@@ -100,9 +121,13 @@ async def _call(
     client: AsyncClient, request: ops.Call[ops.Reply], seconds: float
 ) -> ops.Reply | Missing:
     """Return the response, or why there is none."""
+    return await _within(client._call(request), seconds)  # noqa: SLF001 - these have no public call.
+
+
+async def _within(work: Awaitable[_Result], seconds: float) -> _Result | Missing:
     try:
         async with asyncio.timeout(seconds):
-            return await client._call(request)  # noqa: SLF001 - these have no public call.
+            return await work
     except TimeoutError:
         return Missing(f"The cluster did not respond within {seconds:g} s.", is_outage=True)
     except RaftqError as error:

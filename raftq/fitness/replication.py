@@ -1,6 +1,6 @@
 """Finds the risks to Raft quorums, for `raftq cluster check`.
 
-These are nodes that are down, replicas that cannot vote, and replicas that would fail together.
+These are nodes that are down or fail their trial, replicas that cannot vote, and replicas that would fail together.
 """
 
 import shlex
@@ -12,6 +12,7 @@ from raftq.fitness.facts import BEHIND, Facts, Missing, Unknown, known
 from raftq.fitness.remedies import RESTART, Remedies, variable
 from raftq.fitness.report import SHOWN_MAX, Risk
 from raftq.fitness.survival import critical_domains
+from raftq.fitness.trial import failures
 from raftq.ids import METADATA_GROUP
 from raftq.placement.hosts import host_of, is_loopback
 from raftq.placement.plan import can_lose_one, metadata_voter_count
@@ -41,7 +42,7 @@ def no_response(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
     """Report a cluster that is too slow to be checked, so that it does not pass."""
     if any(map(is_stopped, facts.quorums)):
         return
-    for part in (facts.cluster, facts.queues):
+    for part in (facts.cluster, facts.trial, facts.queues):
         if isinstance(part, Missing) and part.is_outage:
             advice = "Look for a slow node or disk with `raftq cluster status`, and check again:"
             yield Risk(f"{part.reason} {advice}", remedies.raftq(_WAIT))
@@ -127,6 +128,22 @@ def replica_behind(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
             advice = "It recovers by itself if its disk and network work. Wait for that:"
             yield Risk(f"{text} {advice}", remedies.raftq(_WAIT))
     facts.require_replicas()
+
+
+def trial_failed(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
+    """Report what failed when the nodes tried their disks and their connections to each other."""
+    trial = known(facts.trial)
+    advice = "The verdict does not count on what failed. Repair it, and wait for the trial to pass:"
+    for text in failures(trial, facts.status):
+        yield Risk(f"{text} {advice}", remedies.raftq(_WAIT))
+    if late := trial.pending | (facts.up - trial.responding):
+        text = f"The trial has no result yet from {_names(late)}. Check again:"
+        yield Risk(text, remedies.raftq(_WAIT))
+    if trial.untried:
+        raise Unknown(
+            f"These nodes count, but are untried: {_names(trial.untried)}. "
+            "The trial needs a release after 0.8.0, also on a node that this client reaches."
+        )
 
 
 def cut_link(facts: Facts, remedies: Remedies) -> Iterator[Risk]:

@@ -6,7 +6,7 @@ The result is the verdict of `raftq cluster check`.
 from collections.abc import Mapping
 from typing import Final
 
-from raftq.fitness.facts import Facts, Unknown
+from raftq.fitness.facts import Facts, Missing, Unknown, known
 from raftq.fitness.report import Survival
 from raftq.placement.quorum import Quorum
 
@@ -48,10 +48,13 @@ def critical_domains(quorum: Quorum, domain_of: Mapping[str, str]) -> set[str]:
 
 
 def _survives(facts: Facts, domain_of: Mapping[str, str]) -> bool | None:
-    if any(not each.has_leader or critical_domains(each, domain_of) for each in facts.quorums):
+    quorums = facts.quorums
+    if not isinstance(facts.trial, Missing):
+        quorums = [facts.trial.applied_to(each) for each in quorums]
+    if any(not each.has_leader or critical_domains(each, domain_of) for each in quorums):
         return False
     try:
         facts.require_replicas()
+        return None if known(facts.trial).pending else True
     except Unknown:
         return None
-    return True

@@ -36,7 +36,7 @@ async def run_trials(client: AsyncClient, status: ops.Status, seconds: float) ->
             if trial is None or not trial["is_pending"]
         }
         nodes = {name: finished.get(name, trial) for name, trial in reply["nodes"].items()}
-        results = results_of(nodes)
+        results = _results_of(nodes)
         if not results.pending or loop.time() >= deadline:
             return results
         await asyncio.sleep(_POLL_SECONDS)
@@ -55,7 +55,7 @@ async def _request(client: AsyncClient) -> ops.ClusterTrial | None:
     return max(replies, key=lambda reply: len(reply["nodes"]), default=None)
 
 
-def results_of(nodes: dict[str, ops.NodeTrial | None]) -> TrialResults:
+def _results_of(nodes: dict[str, ops.NodeTrial | None]) -> TrialResults:
     """Combine the nodes' responses. A connection to a node that did not respond says nothing about its caller."""
     trials = {name: trial for name, trial in nodes.items() if trial is not None}
     pending = frozenset(name for name, trial in trials.items() if trial["is_pending"])
@@ -82,15 +82,22 @@ def failures(results: TrialResults, status: ops.Status) -> list[str]:
         return f"{name} at {addresses[name]}" if name in addresses else name
 
     texts = [f"Node {name} cannot write: {why}." for name, why in sorted(results.disks.items())]
-    for name in sorted(results.unreachable):
-        calls = [each for each in results.failed_connections if each.target == name]
-        # A caller that is at fault itself may give a misleading reason.
-        first = min(calls, key=lambda each: each.caller in results.unreachable)
+    # A connection with another node that is at fault may give a misleading reason, so those come last.
+    calls = sorted(
+        results.failed_connections, key=lambda each: {each.caller, each.target} <= results.failed
+    )
+    for name in sorted(results.faults.unreachable):
+        call = next(each for each in calls if each.target == name)
         texts.append(
-            f"No peer can connect to node {located(name)}. From {first.caller}: {first.reason}."
+            f"No peer can connect to node {located(name)}. From {call.caller}: {call.reason}."
+        )
+    for name in sorted(results.faults.unable_to_call):
+        call = next(each for each in calls if each.caller == name)
+        texts.append(
+            f"Node {name} can connect to no peer. To {located(call.target)}: {call.reason}."
         )
     texts += [
         f"Node {each.caller} cannot connect to {located(each.target)}: {each.reason}."
-        for each in results.other_failures
+        for each in results.faults.others
     ]
     return texts

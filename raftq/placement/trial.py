@@ -8,9 +8,11 @@ a quorum now: open files and connections may go on working.
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from raftq.placement.quorum import reached_from
+from raftq.placement.quorum import Quorum, reached_from
+
+_FAILED: Final = "has failed the trial"
 
 
 class FailedConnection(NamedTuple):
@@ -19,6 +21,16 @@ class FailedConnection(NamedTuple):
     caller: str
     target: str
     reason: str
+
+
+class Faults(NamedTuple):
+    """The nodes that explain the failed connections, and the failures that none explains."""
+
+    unreachable: frozenset[str]
+    """No peer can connect to these."""
+    unable_to_call: frozenset[str]
+    """These can connect to no peer."""
+    others: list[FailedConnection]
 
 
 @dataclass(frozen=True)
@@ -51,55 +63,73 @@ class TrialResults:
         ]
 
     @cached_property
-    def unreachable(self) -> frozenset[str]:
-        """The nodes that are at fault because no connection to them works.
+    def faults(self) -> Faults:
+        """Which end of each failed connection is at fault, as far as that can be told.
 
-        One failure alone could be the fault of either end, unless the target fails for itself too.
-        Such nodes are set aside first, because a bad certificate also fails a node's own calls.
+        A node that fails for itself too is set aside first, because a bad certificate also fails its
+        own calls. Of the rest, either callers or targets are blamed, whichever explains more.
         """
-        certain = {
-            node for node in self.unreachable_for_itself if self._all_fail(node, least=1, aside=())
-        }
-        others = self.responding - certain
-        return frozenset(
-            certain | {node for node in others if self._all_fail(node, least=2, aside=certain)}
+        certain = self.unreachable_for_itself & self._always_failing(is_target=True, least=1)
+        # One failure alone could be the fault of either end.
+        targets = self._always_failing(is_target=True, least=2, aside=certain)
+        callers = self._always_failing(is_target=False, least=2, aside=certain)
+        return min(
+            Faults(certain | targets, frozenset(), self._failures_without(certain | targets)),
+            Faults(certain, callers, self._failures_without(certain | callers)),
+            key=lambda faults: len(faults.others),
         )
 
-    def _all_fail(self, target: str, *, least: int, aside: Collection[str]) -> bool:
-        """Whether the target has at least `least` callers beyond those `aside`, and all of them failed."""
-        reasons = [
-            reason
-            for (caller, called), reason in self.connections.items()
-            if called == target and caller not in aside
+    def _always_failing(
+        self, *, is_target: bool, least: int, aside: frozenset[str] = frozenset()
+    ) -> frozenset[str]:
+        """The targets, or callers, of at least `least` connections that all failed, apart from the nodes `aside`."""
+        reasons: dict[str, list[str | None]] = {}
+        for (caller, target), reason in self.connections.items():
+            if aside.isdisjoint((caller, target)):
+                reasons.setdefault(target if is_target else caller, []).append(reason)
+        return frozenset(node for node, each in reasons.items() if len(each) >= least and all(each))
+
+    def _failures_without(self, nodes: frozenset[str]) -> list[FailedConnection]:
+        return [
+            each for each in self.failed_connections if nodes.isdisjoint((each.caller, each.target))
         ]
-        return len(reasons) >= least and all(reasons)
 
     @cached_property
-    def other_failures(self) -> list[FailedConnection]:
-        """The failed connections that no unreachable node explains."""
-        return [
-            each
-            for each in self.failed_connections
-            if self.unreachable.isdisjoint((each.caller, each.target))
-        ]
+    def failed(self) -> frozenset[str]:
+        """The nodes that are at fault."""
+        return self.faults.unreachable.union(self.faults.unable_to_call, self.disks)
 
     @cached_property
     def suspects(self) -> frozenset[str]:
         """The nodes that may need a repair: those at fault, and both ends of every other failed connection."""
-        ends = {node for each in self.other_failures for node in (each.caller, each.target)}
-        return self.unreachable.union(self.disks, ends)
+        return self.failed.union(*((each.caller, each.target) for each in self.faults.others))
 
     @cached_property
     def dependable(self) -> frozenset[str]:
-        """The nodes that have not failed. A pending one may still fail."""
-        return self.responding - self.unreachable - self.disks.keys()
+        """The nodes that have responded and not failed. A pending one may still fail."""
+        return self.responding - self.failed
 
-    def neighbours(self, linked: Mapping[str, Collection[str]] | None) -> dict[str, list[str]]:
+    def applied_to(self, quorum: Quorum) -> Quorum:
+        """The group as it can be counted on after a failure."""
+        failed = {
+            replica: _FAILED
+            for replica, node in quorum.nodes.items()
+            if node not in self.dependable
+        }
+        return quorum._replace(
+            obstacles=failed | quorum.obstacles, neighbours=self._neighbours(quorum.neighbours)
+        )
+
+    def _neighbours(
+        self, linked: Mapping[str, Collection[str]] | None
+    ) -> dict[str, list[str]] | None:
         """The dependable nodes that each could connect to again, among those that it is `linked` to now.
 
-        Without `linked`, no link is cut.
+        As in `Quorum.neighbours`, None means that no link is cut.
         """
-        cut = {frozenset((each.caller, each.target)) for each in self.failed_connections}
+        cut = {frozenset((each.caller, each.target)) for each in self.faults.others}
+        if not cut and not linked:
+            return None
         nodes = sorted(self.dependable)
         return {
             node: [
@@ -114,11 +144,13 @@ class TrialResults:
     def most_connected(
         self,
         voters: Collection[str],
-        linked: Mapping[str, Collection[str]] | None,
+        *,
         without: Collection[str],
+        linked: Mapping[str, Collection[str]] | None,
     ) -> int:
-        """How many of the voters could work together if the nodes `without` stopped."""
-        neighbours = self.neighbours(linked)
+        """How many of the voters could be counted on to work together if the nodes `without` stopped."""
         able = self.dependable.intersection(voters).difference(without)
+        if (neighbours := self._neighbours(linked)) is None:
+            return len(able)
         sides = (reached_from(neighbours, node, without) for node in able)
         return max((len(able.intersection(side)) for side in sides), default=0)

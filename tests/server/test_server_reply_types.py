@@ -354,6 +354,7 @@ def use_cluster(world, wire):
     control(do="transfer_leader", group=1, name="n1", dry_run=True)
     control(do="what_if", names="n2,n3")
     control(do="cluster_facts")
+    control(do="cluster_trial")
     control(do="announce_stop", name="n2", is_leaving=False)
     control(do="rebalance", dry_run=True)
     control(do="configure_cluster", groups=5, dry_run=True)

@@ -3,6 +3,8 @@
 It is meant to run just before a node is stopped, for example in a rolling restart. Several nodes may run it
 at once, so each announces its stop to the cluster in two steps: first that it wants to stop, and then, if
 that is safe, that it is leaving. The others count a leaving node as down.
+
+The nodes that stay must also have passed their trial (`raftq.placement.trial`).
 """
 
 import asyncio
@@ -18,6 +20,8 @@ from raftq.client.client import AsyncClient
 from raftq.client.compat import older_nodes
 from raftq.env import loop
 from raftq.errors import RaftqError, UnsupportedVersion
+from raftq.fitness.trial import TRIAL_SECONDS, failures, run_trials
+from raftq.placement.trial import TrialResults
 from raftq.process_names import further_processes
 from raftq.wire import operations as ops
 
@@ -54,6 +58,9 @@ def wait_to_stop(
 
     For a node with --processes, this covers all of them, because they stop together.
 
+    Each node first tries to write a file and to connect to its peers. One that fails is not counted
+    on, but may itself be stopped for its repair.
+
     Once it returns, the same command for other nodes counts this one as down, until it restarts or
     for 60 s. It does not wait for a group that has no quorum anyway, or fewer than three voters,
     or if all nodes are being stopped. It fails if the cluster does not respond within --timeout.
@@ -84,20 +91,29 @@ async def until_spared(
     while True:
         # A new connection each time, so that the wait ends when the nodes' DNS names are deleted.
         async with connect() as client:
-            machine = _StoppingMachine.find(name, (await client.status())["nodes"])
+            status = await client.status()
+            machine = _StoppingMachine.find(name, status["nodes"])
+            trial = await run_trials(client, status, TRIAL_SECONDS)
             # The second round announces that this node is leaving, then checks that no other has done so too.
             for is_leaving in (False, True):
                 stops = await _announce(client, machine.names, is_leaving=is_leaving)
                 impact = await client.cluster.what_if(*machine.names)
-                if groups := _groups_that_need(machine, impact, stops["leaving"]):
+                if groups := _groups_that_need(
+                    machine, impact, stops["leaving"], trial, _linked(status)
+                ):
                     break
             else:
+                if trial.untried:
+                    note(f"counted, but untried: {', '.join(sorted(trial.untried))}")
                 return
             if is_leaving:
                 await _announce(client, machine.names, is_leaving=False)
             nodes = (await client.status())["nodes"]
         staying = [node for node in nodes if node["name"] not in stops["announced"]]
-        if not staying and not any(group.get("cannot_vote") for group in impact["groups"]):
+        is_sound = not trial.suspects and not any(
+            group.get("cannot_vote") for group in impact["groups"]
+        )
+        if not staying and is_sound:
             return
         # Different pauses, so that two nodes whose announcements collided do not collide again.
         pause = POLL_SECONDS + sum(first > name for first in machine.others) % 3
@@ -107,9 +123,13 @@ async def until_spared(
         deserted_seconds = deserted_seconds + pause if is_deserted else 0
         if deserted_seconds > SHUTDOWN_SECONDS:
             return
-        if groups != noted:
-            note(f"waiting: group(s) {', '.join(map(str, groups))} need node {name}")
-            noted = groups
+        reasons = [
+            f"waiting: group(s) {', '.join(map(str, groups))} need node {name}",
+            *failures(trial, status),
+        ]
+        if reasons != noted:
+            note("\n".join(reasons))
+            noted = reasons
         await asyncio.sleep(pause)
 
 
@@ -136,17 +156,44 @@ async def _resolves(host: str) -> bool:
     return True
 
 
+def _linked(status: ops.Status) -> dict[str, list[str]] | None:
+    """While a link is cut: the nodes that each reaches directly."""
+    cuts = [{*link["nodes"]} for link in status.get("cut_links", ())]
+    if not cuts:
+        return None
+    names = [node["name"] for node in status["nodes"]]
+    return {name: [other for other in names if {name, other} not in cuts] for name in names}
+
+
 def _groups_that_need(
-    machine: _StoppingMachine, impact: ops.Impact, leaving: list[str]
+    machine: _StoppingMachine,
+    impact: ops.Impact,
+    leaving: list[str],
+    trial: TrialResults,
+    linked: dict[str, list[str]] | None,
 ) -> list[int]:
     """Return the groups that have a quorum, could keep one without this machine later, and would lose it now."""
+
+    def trial_allows(staying: set[str], stopping: set[str], half: int) -> bool:
+        absent = {*leaving, *trial.pending}
+        if trial.most_connected(staying, without={*absent, *machine.names}, linked=linked) > half:
+            return True
+        if trial.most_connected(staying | stopping, without=absent, linked=linked) > half:
+            return False
+        # No majority has passed, with or without this machine. If no failed node could stop now, none could be
+        # repaired. But one that can write may be what keeps the group serving, over its open connections.
+        if trial.pending or not stopping <= trial.suspects:
+            return False
+        writing = (staying & trial.responding) - trial.disks.keys()
+        return stopping <= trial.disks.keys() or len(writing) > half
 
     def needs(group: ops.GroupImpact) -> bool:
         voters, half = {*group["voters"]}, len(group["voters"]) // 2
         stopping = voters.intersection(machine.names) - group.get("cannot_vote", {}).keys()
         # "left" has the voters that can vote without this machine.
         has_quorum = len(group["left"]) + len(stopping) > half
-        keeps_quorum = len({*group["left"]} - {*leaving}) > half
+        staying = {*group["left"]} - {*leaving}
+        keeps_quorum = len(staying) > half and trial_allows(staying, stopping, half)
         # Among three machines, a rebalance ends one machine's majority. Among fewer, nothing does.
         is_spread = len(voters - {*machine.names}) > half
         could_spare = is_spread or (len(voters) >= 3 and len(machine.others) >= 2)

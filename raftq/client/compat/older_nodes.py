@@ -7,6 +7,7 @@ fallback can go once every supported release has the operation or field that it 
 import re
 
 from raftq.errors import InvalidArgument, ProtocolError, RaftqError, UnsupportedVersion
+from raftq.wire import operations as ops
 
 
 def lacks_operation(error: RaftqError) -> bool:

@@ -37,6 +37,8 @@ from raftq.wire.operations import Status
 
 QUEUES_PER_PAGE: Final = 50
 MESSAGES_PER_PAGE: Final = 20
+_TRIAL_SECONDS: Final = 3.0
+"""A slower trial goes on in the nodes, and a later refresh shows its result."""
 _STATS_SECONDS: Final = 6.0
 _MEMORY_SECONDS: Final = 2.0
 _BY_KEY: Final = frozenset((*KEY_OPTIONS, "semantics"))
@@ -206,7 +208,7 @@ async def _node_memory(visit: Visit) -> dict[str, int]:
 async def cluster(visit: Visit, _params: Params) -> Context:
     # The page refreshes itself, so it need not wait for an election to end.
     # `gather` and `assess` are those of `raftq cluster check`.
-    facts = await gather(visit.client, _STATS_SECONDS, retries=0)
+    facts = await gather(visit.client, _STATS_SECONDS, retries=0, trial_seconds=_TRIAL_SECONDS)
     status = facts.status
     up = {node["name"] for node in status["nodes"] if node["up"]}
     local = {group["group"]: group for group in status["groups"]}
