@@ -549,3 +549,42 @@ def test_many_files_under_stress(disk):
 
     rounds = asyncio.run(main())
     assert min(rounds) > 0
+
+
+async def tried(disk):
+    result = asyncio.get_running_loop().create_future()
+    disk.try_write(result.set_result)
+    return await result
+
+
+@pytest.mark.parametrize("error", [None, OSError(errno.EIO, "failed")])
+def test_a_trial_reports_its_sync_and_leaves_no_file(disk, tmp_path, monkeypatch, error):
+    sizes = []
+
+    def sync(fd):
+        sizes.append(os.fstat(fd).st_size)
+        if error:
+            raise error
+
+    monkeypatch.setattr(disk_module, "sync_data", sync)
+    disk.make_directory("group-1")
+    (tmp_path / "data" / "discarded-0000000000000000").write_bytes(b"left by a crash")
+    assert asyncio.run(tried(disk)) is error
+    assert sizes == [4096]
+    assert [each.name for each in (tmp_path / "data").rglob("*")] == ["group-1"]
+
+
+def test_a_trial_that_hangs_delays_neither_the_loop_nor_unlock(disk, monkeypatch):
+    syncing, released = threading.Event(), threading.Event()
+    monkeypatch.setattr(disk_module, "sync_data", lambda _: (syncing.set(), released.wait()))
+
+    async def main():
+        trial = asyncio.create_task(tried(disk))
+        await asyncio.to_thread(syncing.wait)
+        assert disk.names("") == []
+        disk.unlock()
+        assert not trial.done()
+        released.set()
+        assert await trial is None
+
+    asyncio.run(main())

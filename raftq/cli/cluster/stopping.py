@@ -128,7 +128,8 @@ async def until_spared(
             *failures(trial, status),
         ]
         if reasons != noted:
-            note("\n".join(reasons))
+            for reason in reasons:
+                note(reason)
             noted = reasons
         await asyncio.sleep(pause)
 

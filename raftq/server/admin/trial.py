@@ -72,9 +72,9 @@ class TrialOperations:
     @serves(ops.NODE_TRIAL)
     async def _node_trial(self, _call: ServerCall, _fields: ops.Empty) -> ops.NodeTrial:
         trial = self._current()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(RESPONSE_SECONDS):
-                await trial.ended.wait()
+        if not trial.ended.is_set():
+            # A handler starts outside any task, where `asyncio.timeout` does not work.
+            await self._calls.spawn(_wait_briefly(trial))
         result, links = trial.result.copy(), self._links()
         peers = {name: why for name, why in result["peers"].items() if name in links}
         result["peers"] = peers
@@ -151,6 +151,12 @@ class TrialOperations:
         self._is_writing = False
         if not written.done():
             written.set_result(error)
+
+
+async def _wait_briefly(trial: _Trial) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(RESPONSE_SECONDS):
+            await trial.ended.wait()
 
 
 def _failures(result: ops.NodeTrial) -> ops.NodeTrial:

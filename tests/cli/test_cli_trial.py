@@ -1,0 +1,341 @@
+"""The trial behind `cluster check` and `wait-to-stop`. The tests stop what those say may stop."""
+
+import asyncio
+import logging
+import random
+from contextlib import suppress
+from dataclasses import replace
+from itertools import combinations
+
+import pytest
+from support.growing_world import Growing
+
+from raftq import AsyncClient
+from raftq.cli.cluster.stopping import until_spared
+from raftq.env.tls import certificates
+from raftq.env.tls.contexts import client_context, server_context, with_certificate
+from raftq.env.tls.stream import TlsNetwork, TlsPolicy
+from raftq.errors import RaftqError
+from raftq.fitness.assess import assess
+from raftq.fitness.gather import gather
+from raftq.fitness.remedies import Remedies
+from raftq.limits import SECOND
+from raftq.server.admin import trial
+from raftq.sim.environment.disk import TRIAL_PATH
+from raftq.sim.environment.slow_link import SimSlowLink
+from raftq.wire import operations as ops
+
+NAMES = ("n1", "n2", "n3", "n4", "n5")
+DISKS = {
+    "hung": "a write and sync",
+    "full": "the disk is full",
+    "read_only": "Read-only file system",
+    "errors": "Input/output error",
+    "no_inodes": "No space left on device",
+}
+CONNECTIONS = {
+    "refuses": "Connection refused",
+    "drops": "no response within",
+    "cannot_call": "no response within",
+    "dead_port": "Connection refused",
+    "expired": "certificate has expired",
+    "replaced": "certificate verify failed",
+}
+FAULTS = DISKS | CONNECTIONS
+FRESH_SECONDS = trial.FRESH_MICROS / SECOND
+
+
+@pytest.fixture(scope="module")
+def contexts(tmp_path_factory):
+    """The contexts with which a node dials and accepts, by the state of its certificate."""
+
+    def load(directory):
+        files = directory / "node.pem", directory / "node.key"
+        sides = client_context(directory / "ca.pem"), server_context(directory / "ca.pem")
+        return [with_certificate(each, *files) for each in sides]
+
+    own, foreign = (tmp_path_factory.mktemp(name) for name in ("own", "foreign"))
+    for directory in (own, foreign):
+        certificates.create(directory, NAMES, 30, None)
+    found = {"valid": load(own), "replaced": load(foreign)}
+    certificates.issue(own, NAMES, -0.001)
+    return found | {"expired": load(own)}
+
+
+class Ward(Growing):
+    """An idle cluster with TLS between its nodes. Every node has a replica of every group."""
+
+    def __init__(self, contexts, size=3, *, seed=1, older=(), **config):
+        super().__init__(
+            *NAMES[:size], seed=seed, groups=1, start=False, replication_factor=size, **config
+        )
+        self.contexts = contexts
+        self.certificates = dict.fromkeys(self.names, "valid")
+        self.older = older
+        self.start()
+        self.do(lambda client: client.create_queue("q"))
+        self.run(8)
+
+    async def _run(self, name, environment, config):
+        policy = TlsPolicy(
+            dial=lambda: self.contexts[self.certificates[name]][0],
+            accept=lambda: self.contexts[self.certificates[name]][1],
+        )
+        peers = TlsNetwork(environment.network, policy)
+        await super()._run(name, replace(environment, peer_network=peers), config)
+        if name in self.older:
+            dispatcher = self.nodes[name].dispatcher
+            for operation in (ops.CLUSTER_TRIAL, ops.NODE_TRIAL):
+                dispatcher.handlers[operation.name] = operation, unknown
+
+    def connect_client(self, names=None):
+        url = ",".join(f"{name}:70" for name in names or self.nodes)
+        return AsyncClient(url, outside=self.client_environment, timeout=20)
+
+    def do(self, work, names=None):
+        async def connected():
+            async with self.connect_client(names) as client:
+                return await work(client)
+
+        return self.call(connected())
+
+    def inflict(self, fault, name):
+        disk, firewall = self.machines[name].disk, self.fabric.firewall
+        others = [each for each in self.names if each != name]
+        match fault:
+            case "hung":
+                disk.stall(3_600 * SECOND, times=-1)
+            case "full":
+                disk.capacity_bytes = disk.used_bytes + 100_000
+            case "read_only":
+                disk.is_read_only = True
+            case "errors":
+                disk.fail_syncs(-1)
+            case "no_inodes":
+                disk.has_inodes = False
+            case "refuses" | "drops":
+                firewall |= {(other, name): fault.removesuffix("s") for other in others}
+            case "cannot_call":
+                firewall |= {(name, other): "drop" for other in others}
+            case "dead_port":
+                self.fabric.listener(name, 7).close()
+            case "expired" | "replaced":
+                self.certificates[name] = fault
+
+    def check(self, names=None, **options):
+        facts = self.do(lambda client: gather(client, 20, **options), names)
+        return assess(facts, Remedies(), ["no_backup"])
+
+    def may_stop(self, name, seconds=25):
+        async def resolves(_host):
+            return True
+
+        async def wait():
+            with suppress(TimeoutError, RaftqError):
+                async with asyncio.timeout(seconds):
+                    await until_spared(name, self.connect_client, resolves, self.notes.append)
+                    return True
+            return False
+
+        self.notes = []
+        return self.call(wait())
+
+    def serves_without(self, name, *, reconnects=True):
+        """Kill the node, and write to every group. With `reconnects`, the other connections break too."""
+
+        async def write(client):
+            await client.update_queue("q", labels={"without": name})
+            await client.send("q", b"x")
+
+        self.kill(name)
+        for pair in combinations(self.nodes, 2) if reconnects else ():
+            self.fabric.reset_connections(*pair)
+        self.run(5)
+        for each in self.nodes:  # A client may begin with a node that is cut off.
+            with suppress(RaftqError):
+                self.do(write, [each])
+                return True
+        return False
+
+
+async def unknown(_call, _fields):
+    ops.check_request({"do": "an operation of a later release"})
+
+
+def failures(report):
+    return [risk.text for risk in report.risks if risk.name == "trial_failed"]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_node_that_fails_is_named_is_not_counted_on_and_may_stop(contexts, fault):
+    with Ward(contexts) as ward:
+        assert ward.check().survives.node is True
+        sick, healthy = sorted(
+            ward.names, key=lambda name: name in {ward.leader(0), ward.leader(1)}
+        )[:2]
+        ward.inflict(fault, sick)
+        ward.run(FRESH_SECONDS)
+        report = ward.check()
+        assert report.survives.node is False
+        [text] = failures(report)
+        assert f"ode {sick} " in text
+        assert FAULTS[fault] in text
+        assert "no_quorum" not in [risk.name for risk in report.risks]
+        assert not ward.may_stop(healthy, 5)
+        assert any(f"ode {sick} " in note for note in ward.notes)
+        assert ward.may_stop(sick)
+        assert ward.serves_without(sick)
+
+
+def violations(contexts, seed):
+    """Draw faults, and stop a node that may stop. Return the promises that were broken."""
+    draw = random.Random(seed)
+    with Ward(contexts, draw.choice([3, 3, 5]), seed=seed) as ward:
+        touched, disks = set(), set()
+        for _ in range(draw.randint(1, len(ward.names) // 2 + 1)):
+            fault, (name, other) = draw.choice([*FAULTS, "one_way"]), draw.sample(ward.names, 2)
+            if fault == "one_way":
+                ward.fabric.firewall[name, other] = draw.choice(["refuse", "drop"])
+                touched.add(other)
+            ward.inflict(fault, name)
+            touched.add(name)
+            disks |= {name} if fault in DISKS else set()
+        ward.run(2)
+        survives = ward.check().survives.node
+        order = draw.sample(ward.names, len(ward.names))
+        name = order[0] if survives else next(filter(ward.may_stop, order), None)
+        if name is None:
+            return ["no node may stop for its repair"]
+        half = len(ward.names) // 2
+        if not survives and name in disks and len(disks) > half:
+            return []  # One of them has to go first.
+        # The repair of a node may have to rely on the connections that are open.
+        is_repair = not survives and name in touched and len(touched) > half
+        is_served = ward.serves_without(name, reconnects=not is_repair)
+        return [] if is_served else [f"stopping {name} ended the service"]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_the_cluster_serves_without_what_may_stop(contexts, seed):
+    assert violations(contexts, seed) == []
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(8, 80))
+def test_the_cluster_serves_without_what_may_stop_in_further_seeds(contexts, seed):
+    assert violations(contexts, seed) == []
+
+
+def test_without_the_trial_an_approved_stop_ends_the_service(contexts, monkeypatch):
+    async def passes(*_arguments):
+        return None
+
+    monkeypatch.setattr(trial.TrialOperations, "_write", passes)
+    monkeypatch.setattr("raftq.host.transport.links.Links.try_connect", passes)
+    found = (each for seed in range(40) for each in violations(contexts, seed))
+    assert any("ended the service" in each for each in found)
+
+
+@pytest.mark.parametrize("fault", ["hung", "refuses", "cannot_call", "expired"])
+def test_of_two_failed_nodes_one_may_stop_but_not_the_healthy_one(contexts, fault):
+    with Ward(contexts) as ward:
+        healthy = ward.leader(0)
+        sick = [name for name in ward.names if name != healthy]
+        for name in sick:
+            ward.inflict(fault, name)
+        assert not ward.may_stop(healthy)
+        assert ward.may_stop(sick[0])
+
+
+def test_a_link_that_fails_one_way_lets_either_end_stop_but_not_the_third_node(contexts):
+    with Ward(contexts) as ward:
+        ward.fabric.firewall["n3", "n1"] = "refuse"
+        [text] = failures(ward.check())
+        assert text.startswith("Node n3 cannot connect to n1 at n1:7: Connection refused.")
+        assert not ward.may_stop("n2", 5)
+        assert ward.may_stop("n1")
+        ward.fabric.heal()
+        ward.run(FRESH_SECONDS)
+        assert ward.check().risks == []
+
+
+def test_asking_for_every_node_in_turn_is_no_shutdown_of_the_cluster(contexts):
+    with Ward(contexts) as ward:
+        ward.inflict("no_inodes", "n3")
+        assert [ward.may_stop(name, 3) for name in ("n3", "n1", "n2")] == [True, False, False]
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause", "power_loss"])
+def test_a_node_that_is_down_fails_no_trial_of_its_peers(contexts, fault):
+    with Ward(contexts, 5) as ward:
+        getattr(ward.machines["n5"], fault)()
+        report = ward.check(["n1"])
+        assert (report.survives.node, failures(report)) == (True, [])
+
+
+@pytest.mark.parametrize("seconds", [0.3, 4])
+def test_a_slow_cluster_gets_a_yes(contexts, seconds):
+    with Ward(contexts) as ward:
+        for one in ward.names:
+            ward.machines[one].disk.stall(int(seconds * SECOND), times=-1)
+        for one, other in combinations(ward.names, 2):
+            for pair in ((one, other), (other, one)):
+                ward.fabric.lines[pair] = SimSlowLink(
+                    delay_micros=150_000, bytes_per_second=100_000, buffer_bytes=65_536
+                )
+        ward.run(20)
+        assert ward.check().survives.node is True
+        assert ward.may_stop("n1")
+
+
+def test_a_page_that_cannot_wait_says_no_yes_and_then_keeps_the_failure(contexts):
+    with Ward(contexts) as ward:
+        ward.inflict("drops", "n3")
+        report = ward.check(trial_seconds=1)
+        assert report.survives.node is None
+        assert "no result yet" in failures(report)[0]
+        ward.run(12)
+        for _ in range(6):
+            assert ward.check(trial_seconds=1).survives.node is False
+            ward.run(4)
+
+
+@pytest.mark.parametrize(("level", "hangs"), [(8, False), (8, True), (2, False)])
+def test_asking_often_costs_little_and_disturbs_nothing(contexts, caplog, level, hangs):
+    def epochs():
+        links = [node.host.links for node in ward.nodes.values()]
+        return [each.link(name).epoch for each in links for name in each.up()]
+
+    with Ward(contexts, max_feature_level=level) as ward:
+        disk, operations, before = ward.machines["n3"].disk, [], epochs()
+        disk.on_operation = lambda _, kind, path: operations.append((kind, path))
+        if hangs:
+            disk.stall(3_600 * SECOND, path_contains=TRIAL_PATH)
+        caplog.clear()
+        with caplog.at_level(logging.INFO, "raftq.host"):
+            for _ in range(45):
+                ward.do(lambda client: client._call(ops.CLUSTER_TRIAL()))
+                ward.run(0.2)
+        assert operations.count(("create", TRIAL_PATH)) == (1 if hangs else 2)
+        assert (TRIAL_PATH in disk.paths()) is hangs
+        assert (epochs(), caplog.messages) == (before, [])
+
+
+@pytest.mark.parametrize("asked", ["n1", "n2"])
+def test_an_older_node_counts_as_untried_and_the_others_are_tried(contexts, asked):
+    with Ward(contexts, older=["n1"]) as ward:
+        report = ward.check([asked])
+        assert (report.survives.node, report.risks) == (True, [])
+        assert ["untried: n1." in each.text for each in report.unchecked] == [True]
+        ward.inflict("no_inodes", "n3")
+        ward.run(FRESH_SECONDS)
+        assert ward.check([asked]).survives.node is False
+
+
+def test_a_cluster_of_older_nodes_is_judged_as_before(contexts):
+    with Ward(contexts, older=NAMES) as ward:
+        report = ward.check()
+        assert report.survives.node is True
+        assert "untried: n1, n2, n3." in report.unchecked[0].text
+        assert ward.may_stop("n1")
+        assert ward.notes == ["counted, but untried: n1, n2, n3"]
