@@ -19,6 +19,7 @@ Listing and finding
     finding      finds a job by its id
     resolving    finds the message or the job that a user has named
     situation    reads one job's progress, pending abort and failing line of code
+    member_errors  reads the errors of a flow's failed jobs, with the reader's grants
     schedules    finds each schedule's last and next run
     job_queues   tells which queues may have jobs, and which lack a worker
     ownership    tells which application a queue belongs to, and so which records may name it

@@ -14,11 +14,10 @@ from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from typing import Final, NamedTuple
 
-from raftq.calls.flows.member_errors import MemberErrors
-from raftq.calls.flows.plan import is_flow
 from raftq.calls.format import Call
 from raftq.calls.ids import JobId, not_found
 from raftq.calls.log_names import RESULTS_LOG, is_application_log
+from raftq.calls.member_errors import MemberErrors
 from raftq.calls.ownership import QueuesByName, belongs_to, by_name, owner_of
 from raftq.calls.records import ResultRecord, explaining_record, read_records
 from raftq.calls.scan import FOREIGN_MAX, JobScan, ScanLeg, legs_of
@@ -33,6 +32,7 @@ from raftq.client.results import (
 from raftq.client.stored import read_stored
 from raftq.endings import FORWARDED
 from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFound, RaftqError
+from raftq.flow_queues import holds_flows
 
 _FINISHED_MAX: Final = 20_000
 """An id without a position is looked for among this many of a queue's newest finished messages."""
@@ -155,7 +155,7 @@ class JobFinder:
         return await self._with_member_errors(details)
 
     async def _with_member_errors(self, details: JobDetails) -> JobDetails:
-        if not is_flow(details.queue, details.task):
+        if not holds_flows(details.queue):
             return details
         errors = MemberErrors.of_flows(self._client, details.queue)
         return details._replace(flow_error=await errors.added_to(details.error))

@@ -10,9 +10,8 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftq.calls.flows.member_errors import MemberErrors
-from raftq.calls.flows.plan import is_flow
 from raftq.calls.log_names import is_application_log
+from raftq.calls.member_errors import MemberErrors
 from raftq.calls.reading import call_in
 from raftq.calls.seen import (
     MessageLocation,
@@ -28,6 +27,7 @@ from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMe
 from raftq.client.options import OFFSET_MAX
 from raftq.endings import FILTERED
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
+from raftq.flow_queues import holds_flows
 
 FOREIGN_MAX: Final = 2_000
 """Unless it is named, a queue that begins with this many messages that are not jobs is taken to have none."""
@@ -218,7 +218,7 @@ class JobScan:
     async def _with_member_errors(self, job: SeenJob) -> SeenJob:
         """Add to a flow's error those of its failed jobs, as far as the user may read them."""
         queue = job.place.queue
-        if not is_flow(queue, job.call.task):
+        if not holds_flows(queue):
             return job
         errors = self._member_errors.setdefault(queue, MemberErrors.of_flows(self.client, queue))
         error = await errors.added_to(job.detail.error)

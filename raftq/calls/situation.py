@@ -9,10 +9,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+import msgspec
+
 from raftq.calls.aborts import ABORTABLE, abort_log
 from raftq.calls.finding import JobDetails
 from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.member_errors import MemberErrors
 from raftq.calls.flows.overview import FlowOverview, holds_plan, plan_overview, read_overview
 from raftq.calls.flows.plan import FlowPlan, NewerPlan, decode_plan, is_flow
 from raftq.calls.flows.state import FlowState
@@ -20,6 +21,7 @@ from raftq.calls.format import MalformedTask
 from raftq.calls.job_logs import JobRef, find_application
 from raftq.calls.job_queues import lacks_worker
 from raftq.calls.log_names import FAILURES_LOG, FLOWS_QUEUE, JOURNAL_LOG
+from raftq.calls.member_errors import MemberErrors
 from raftq.calls.notes import error_type, read_failure
 from raftq.calls.ownership import by_name, owner_of
 from raftq.calls.progress import Progress, progress_log
@@ -85,7 +87,10 @@ async def read_situation(client: AsyncClient, details: JobDetails) -> JobSituati
         [situation] = await read_activity(client, details.queue, [details.seen])
     if situation.flow is not None:
         errors = MemberErrors.of_flows(client, details.queue)
-        failed = [await errors.completed(member) for member in situation.flow.failed]
+        failed = [
+            msgspec.structs.replace(each, error=each.error or await errors.error_of(each.id))
+            for each in situation.flow.failed
+        ]
         situation.flow = replace(situation.flow, failed=failed)
     if details.problem:
         situation.problems.append(details.problem)

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftq.calls.log_names import FLOWS_QUEUE
+from raftq.calls.ownership import belongs_to, by_name
 from raftq.calls.reading import call_in
 from raftq.client.client import BaseClient
 from raftq.client.results import QueueDescription, QueueSummary, require_complete
@@ -93,8 +94,11 @@ def _candidates(queues: list[QueueSummary], application: QueueOwnership) -> list
     """Return the unused queues with the application's label, then the unlabeled ones that may be its own."""
     prefix = application.prefix
     excluded = {*application.in_use, *(queue.config.get("dead_letter_queue") for queue in queues)}
+    listed = by_name(queues)
     possible = [
-        queue for queue in queues if queue.name.startswith(prefix) and queue.name not in excluded
+        queue
+        for queue in queues
+        if belongs_to(prefix, queue.name, listed) and queue.name not in excluded
     ]
     # `application_of` reads the label in which `Jobs` stores its prefix.
     labeled = [queue for queue in possible if application_of(queue) == prefix]

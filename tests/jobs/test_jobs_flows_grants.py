@@ -205,3 +205,135 @@ def test_whoever_has_a_job_needs_only_manage_to_run_it_now(site, permission):
     given_up, scheduled = found
     assert (given_up.run_now(), scheduled.run_now()) == (False, True)
     assert not site.refusals()
+
+
+def flow_that_waits(site):
+    """Return the owner, and a flow whose first two jobs are sent and wait."""
+    owner = site.app_of("admin")
+    job = owner.start()
+    owner.jobs.worker("totals", burst=True).run()
+    return owner, job
+
+
+def dead_flow(site, **options):
+    owner = site.app_of("admin", **options)
+    invert = owner.jobs.task(name="invert", reject_on=ZeroDivisionError)(lambda number: 1 / number)
+    with owner.jobs.flow() as flow:
+        flow.add(invert, 0)
+    with working(owner.jobs), pytest.raises(JobFailed, match="division by zero"):
+        flow.job.result(60)
+    return flow.job
+
+
+def run_as(site, user, *words):
+    login = ["--url", site.url_of(user), "--tls-ca", str(site.nodes.tls_ca)]
+    result = CliRunner().invoke(command_line, [*words, *login])
+    return result.exit_code, result.output + str(result.exception)
+
+
+def stored(site):
+    """Return the application's queues, each with its counts."""
+    names = [each.name for each in site.admin.list_queues() if each.name.startswith(site.prefix)]
+    return {
+        each.name: (each.depth, each.dead, each.partitions[0].next_offset)
+        for each in map(site.admin.describe_queue, names)
+    }
+
+
+def grant_until_accepted(site, grants, *words):
+    """Show that the command is refused without an effect while any of the grants is missing."""
+    site.admin.create_user(site.prefix + "support", password=PASSWORD)
+    for grant in grants:
+        site.grant("support", *grant.split())
+    before = stored(site)
+    for grant in grants:
+        permission, queue = grant.split()
+        site.admin.revoke(site.prefix + "support", [permission], queues=site.prefix + queue)
+        code, output = run_as(site, "support", *words)
+        assert (grant, code, stored(site)) == (grant, 1, before), output
+        site.grant("support", permission, queue)
+    code, output = run_as(site, "support", *words)
+    assert code == 0, output
+
+
+ON_FLOWS = ["receive raftq-flows", "send raftq-journal", "receive raftq-journal"]
+
+
+def test_the_abort_of_a_waiting_flow_needs_no_grant_on_the_log_of_aborts(site):
+    _, job = flow_that_waits(site)
+    grants = [*ON_FLOWS, "send raftq-flows", "send default", "receive default"]
+    grant_until_accepted(site, grants, "job", "abort", job.id)
+    assert job.status().reason == "cancelled"
+    assert stored(site)[site.prefix + "default"][0] == 0
+
+
+def test_the_abort_of_a_flow_with_a_running_job_is_refused_whole(site):
+    _, job = flow_that_waits(site)
+    assert site.admin.receive(site.prefix + "default", wait=30, visibility_timeout="1h")
+    grants = [*ON_FLOWS, "send raftq-flows", "send default", "receive default"]
+    grants += ["send raftq-aborts", "manage raftq-aborts"]
+    grant_until_accepted(site, grants, "job", "abort", job.id)
+    assert site.admin.describe_queue(site.prefix + "raftq-aborts").partitions[0].next_offset
+
+
+@pytest.mark.parametrize("is_by_id", [True, False])
+def test_the_retry_of_a_flow_is_refused_whole(site, is_by_id):
+    job = dead_flow(site)
+    grants = [*ON_FLOWS, "manage raftq-flows", "send default", "manage default"]
+    chosen = [job.id] if is_by_id else ["--queue", site.prefix + "raftq-flows"]
+    grant_until_accepted(site, grants, "job", "retry", *chosen)
+    assert job.status().state == "ready"
+
+
+def test_the_retry_of_a_flow_with_a_forwarded_job_is_refused_whole(site):
+    job = dead_flow(site, queues={"default": {"dead_letter_queue": site.prefix + "dead"}})
+    until(lambda: site.admin.describe_queue(site.prefix + "dead").depth)
+    until(
+        lambda: (
+            site.admin.message_status(site.prefix + "default", [(0, 0)])[0].reason == "forwarded"
+        )
+    )
+    site.admin.create_user(site.prefix + "reader", password=PASSWORD)
+    site.grant("reader", "send receive", "*")
+    site.grant("reader", "manage", "raftq-flows")
+    before = stored(site)
+    code, output = run_as(site, "reader", "job", "retry", job.id)
+    assert (code, stored(site)) == (1, before)
+    assert f"manage on {site.prefix}dead" in output
+
+
+@pytest.mark.parametrize("action", ["cancel", "abort"])
+def test_several_jobs_are_stopped_together_or_not_at_all(site, action):
+    owner = site.app_of("admin")
+    jobs = [owner.double.enqueue(1), owner.total.enqueue()]
+    grants = ["send default", "receive default", "send totals", "receive totals"]
+    grant_until_accepted(site, grants, "job", action, *(job.id for job in jobs))
+    assert [job.status().reason for job in jobs] == ["cancelled"] * 2
+
+
+def test_a_refused_sender_leaves_no_token_and_no_queue(site):
+    sender = site.app_of("sender")
+    site.grant("sender", "manage receive", "*")
+    site.grant("sender", "send", "raftq-results")
+    with pytest.raises(AccessDenied, match="send on"):
+        sender.start()
+    assert not {site.prefix + name for name in ("default", *FOR_FLOWS)} & stored(site).keys()
+    with pytest.raises(AccessDenied, match="send on"):
+        sender.jobs.task(name="once", unique="once")(lambda: None).enqueue()
+    assert site.prefix + "raftq-results" not in stored(site)
+
+
+@pytest.mark.parametrize(
+    "grant", [None, "send default", "receive default", "receive raftq-results"]
+)
+def test_a_members_error_is_read_with_the_readers_grants(site, grant):
+    job = dead_flow(site)
+    [status] = site.admin.message_status(site.prefix + "raftq-flows", [(0, 0)])
+    assert re.fullmatch(r"step 1 has failed: invert \(\S+\): rejected", status.error)
+    site.admin.create_user(site.prefix + "reader", password=PASSWORD)
+    site.grant("reader", "receive", "raftq-flows", "raftq-journal")
+    if grant is not None:
+        site.grant("reader", *grant.split())
+    _, output = run_as(site, "reader", "job", "show", job.id)
+    assert output.count("division by zero") == (0 if grant is None else 2), output
+    assert site.refusals() == []

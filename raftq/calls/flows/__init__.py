@@ -8,7 +8,6 @@ plan      encodes the plan as the body of a job
 state     the records of a journal, and the state that results from them
 journal   reads and appends those records
 members   finds the jobs of members, and requests their statuses
-member_errors  reads the errors of failed members with the reader's grants
 overview  describes a flow's steps, progress and failed members
 abort     stops a flow and its members
 retry     prepares the retry of a dead flow

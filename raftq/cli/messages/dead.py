@@ -9,6 +9,7 @@ import typer
 
 from raftq.calls.finding import JobFinder
 from raftq.calls.forwarded import DeadLetterOrigin
+from raftq.calls.member_errors import with_member_errors
 from raftq.calls.names import NamedPosition
 from raftq.calls.reading import ATTEMPTS_SPENT, call_in, listed_task
 from raftq.calls.resolving import find_message
@@ -88,7 +89,7 @@ def list_dead_letters(
             name, subscription=subscription, reason=reason, limit=limit, partition=partition
         )
         if found or as_json:
-            return found, None
+            return await with_member_errors(client, name, found), None
         return found, await find_forwarding(
             client, servers, DeadLetterOrigin(name, subscription, reason)
         )
@@ -169,7 +170,7 @@ def peek(
         finder = JobFinder(client)
         return [
             _dead_letter_map(letter, with_body=True) | await _job_fields(client, finder, letter)
-            for letter in letters
+            for letter in await with_member_errors(client, name, letters)
         ]
 
     for shown in with_client(servers, read):

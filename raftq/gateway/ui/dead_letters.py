@@ -7,6 +7,7 @@ import asyncio
 from contextlib import suppress
 from urllib.parse import parse_qsl
 
+from raftq.calls.member_errors import with_member_errors
 from raftq.client.browse import PAGE_BYTES, PeekedMessage, SearchPosition
 from raftq.client.results import DEFAULT_SUBSCRIPTION, DeadLetter
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
@@ -48,7 +49,7 @@ async def page(visit: Visit, params: Params) -> Context:
     size = _page_length(letters)
     return context | {
         "queue_id": description.id,
-        "letters": letters[:size],
+        "letters": await with_member_errors(client, name, letters[:size]),
         "has_more": len(letters) > size,
         "target": None if context["lost_target"] else description.config.get("dead_letter_queue"),
         "redriven": integer(params, "redriven"),

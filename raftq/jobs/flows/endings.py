@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from raftq.calls.flows.member_errors import NAMED_MAX
 from raftq.calls.flows.state import FailedMember
 from raftq.calls.format import Call
+from raftq.calls.member_errors import NAMED_MAX
 from raftq.client.results import MessageStatus
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.jobs.outcomes import JobOutcome, decode_outcome, latest_outcome, success_of_copy

@@ -24,11 +24,11 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from raftq.calls.flows.journal import FlowJournal, now
-from raftq.calls.flows.member_errors import MemberErrors
 from raftq.calls.flows.members import by_queue, members_of
 from raftq.calls.flows.plan import FLOW_TASK, FlowPlan, PlannedCall
 from raftq.calls.flows.state import Intent, MemberReceipts, Sent, seconds_to_resend
 from raftq.calls.format import InFlow
+from raftq.calls.member_errors import MemberErrors
 from raftq.client import tracing
 from raftq.client.borrowed_keys import check_key
 from raftq.client.client import BaseClient
@@ -39,6 +39,7 @@ from raftq.client.results import QueueSummary
 from raftq.errors import (
     AccessDenied,
     InvalidArgument,
+    InvalidQueueName,
     MessageTooLarge,
     QueueFull,
     QueueNotFound,
@@ -342,6 +343,6 @@ class FlowCalls:
             try:
                 if (await journal.client.get_queue(queue)).config.get("encrypted"):
                     return True
-            except (AccessDenied, InvalidArgument, QueueNotFound):
+            except (AccessDenied, InvalidQueueName, QueueNotFound):
                 return True
         return False

@@ -6,12 +6,10 @@ and a reader who may see their queues or the log of results gets their errors fr
 
 import re
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, Self
 
-from msgspec.structs import replace
-
-from raftq.calls.flows.state import FailedMember
 from raftq.calls.format import call_id
 from raftq.calls.grants import current_user
 from raftq.calls.ids import JobId
@@ -22,10 +20,11 @@ from raftq.calls.reading import call_in
 from raftq.calls.records import read_records
 from raftq.client.client import BaseClient
 from raftq.client.message_walk import MessageWalker
-from raftq.client.results import MessageStatus
+from raftq.client.results import DeadLetter, MessageStatus
 from raftq.client.stored import read_stored
 from raftq.errors import AccessDenied, JobNotFound, RaftqError
 from raftq.failures import without_given_up
+from raftq.flow_queues import holds_flows
 from raftq.security.permissions import User
 
 NAMED_MAX: Final = 3
@@ -46,23 +45,20 @@ class MemberErrors:
         self._user: User | None = None
 
     @classmethod
-    def of_flows(cls, client: BaseClient[Any], flows_queue: str) -> "MemberErrors":
+    def of_flows(cls, client: BaseClient[Any], flows_queue: str) -> Self:
         return cls(client, ApplicationInfo(flows_queue.removesuffix(FLOWS_QUEUE)))
 
     async def added_to(self, flow_error: str) -> str:
         """Return a flow's stored error, with the error of each member that it names."""
         text, start = "", 0
         for named in islice(_NAMED_MEMBER.finditer(flow_error), NAMED_MAX):
-            error = await self._error_of(named[1])
+            error = await self.error_of(named[1])
             text += flow_error[start : named.end()] + (f": {error}" if error else "")
             start = named.end()
         return text + flow_error[start:]
 
-    async def completed(self, member: FailedMember) -> FailedMember:
-        """Return a failed member with its error."""
-        return member if member.error else replace(member, error=await self._error_of(member.id))
-
-    async def _error_of(self, text: str) -> str:
+    async def error_of(self, text: str) -> str:
+        """Return the error of the job with this id, or ""."""
         try:
             job = JobId.parse(text)
             # The grants are checked first, because a refused request would fill the audit trail.
@@ -90,7 +86,7 @@ class MemberErrors:
         """Return the status at the job's position, unless that is seen to be another job's."""
         if user.may("receive", job.queue):
             messages = await MessageWalker.open(self._client, job.queue)
-            if not await self._may_be_stored(job, messages):
+            if job.partition >= messages.partitions or not await self._may_be_stored(job, messages):
                 return MessageStatus("unknown")
             detail = await messages.detail_at(job.partition, job.offset)
             return MessageStatus("unknown", detail.reason, detail.error, detail.delivery_count)
@@ -118,3 +114,13 @@ class MemberErrors:
         if not deaths or (status.error and deaths[-1].delivery_count < status.delivery_count):
             return ""
         return deaths[-1].error
+
+
+async def with_member_errors(
+    client: BaseClient[Any], queue: str, letters: list[DeadLetter]
+) -> list[DeadLetter]:
+    """Return a queue's dead letters. If they are flows, their errors get those of their members."""
+    if not holds_flows(queue):
+        return letters
+    errors = MemberErrors.of_flows(client, queue)
+    return [replace(each, error=await errors.added_to(each.error)) for each in letters]
