@@ -34,6 +34,7 @@ Changing jobs
     forwarded    does that for chosen dead letters, without receiving the others
 The application's auxiliary logs
     log_names    their names
+    log_encryption  decides whether a new one is encrypted
     job_logs     reads and writes the logs of aborts and of progress
     progress     the record of a job's progress
     records      reads the log of results

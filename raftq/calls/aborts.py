@@ -65,7 +65,7 @@ async def grants_to_abort(log: AbortLog, queue: str, *, is_running: bool) -> lis
         return needed
     user = await current_user(log.client)
     if user.may("send", log.name) and not user.may("manage", log.name) and not await log.find():
-        raise log.creation_denied(await log.client.get_queue(queue))
+        raise await log.creation_denied(await log.client.get_queue(queue))
     return [*needed, NeededGrant("send", log.name)]
 
 

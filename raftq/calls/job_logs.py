@@ -19,6 +19,7 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 import msgspec
 
 from raftq.calls.format import Call, call_id
+from raftq.calls.log_encryption import must_encrypt
 from raftq.calls.log_names import RESULTS_LOG, create_command
 from raftq.calls.ownership import belongs_to, by_name, owner_of
 from raftq.calls.reading import call_in
@@ -112,7 +113,7 @@ class JobLog(Generic[Record]):
         return None
 
     async def provide(self, queue: QueueSummary) -> QueueSummary:
-        """Return the log. If it is missing, create it, encrypted if the job's `queue` is."""
+        """Return the log. If it is missing, create it, encrypted if the job's `queue` or another log is."""
         found = await self.find() or await self._create(queue)
         if not found.config.get("index_keys"):
             raise InvalidArgument(
@@ -128,20 +129,23 @@ class JobLog(Generic[Record]):
                 keep_last=1,
                 forget_keys=True,  # A key without records is dropped from the index.
                 retain_seconds=self._retention,
-                encrypted=self._needs_encryption(queue),
+                encrypted=await self._needs_encryption(queue),
                 exist_ok=True,
             )
         except AccessDenied as error:
-            raise self.creation_denied(queue) from error
+            raise await self.creation_denied(queue) from error
 
-    def _needs_encryption(self, queue: QueueSummary) -> bool:
-        return self._application.is_encrypted or bool(queue.config.get("encrypted"))
+    async def _needs_encryption(self, queue: QueueSummary) -> bool:
+        prefix = self._application.prefix
+        return self._application.is_encrypted or await must_encrypt(
+            self.client, prefix=prefix, log=self.name.removeprefix(prefix), sources=[queue.name]
+        )
 
-    def creation_denied(self, queue: QueueSummary) -> AccessDenied:
+    async def creation_denied(self, queue: QueueSummary) -> AccessDenied:
         """Return the error for a user who needs the log for this queue, and may not create it."""
         prefix = self._application.prefix
         command = create_command(
-            prefix, self.name.removeprefix(prefix), is_encrypted=self._needs_encryption(queue)
+            prefix, self.name.removeprefix(prefix), is_encrypted=await self._needs_encryption(queue)
         )
         return AccessDenied(
             f"the log {self.name!r} does not exist, and this user may not create it; an "

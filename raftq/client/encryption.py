@@ -149,9 +149,12 @@ class Keyring:
         return self._sealing.keys() - {"*"}
 
     def borrow(self, queue: str, lenders: Iterable[str]) -> None:
-        """Encrypt a queue that has no key with the one that all `lenders` use, if there is such a key."""
-        numbers = {self._sealing[name] for name in lenders}
-        if len(numbers) == 1 and not self.has(queue) and not self.has("*"):
+        """Encrypt a queue that has no key with that of "*", or else with the one that all `lenders` use.
+
+        The queue then has a key, so a plain queue that replaces it gets nothing.
+        """
+        numbers = {self._sealing[name] for name in (["*"] if self.has("*") else lenders)}
+        if len(numbers) == 1 and not self.has(queue):
             self._sealing[queue] = numbers.pop()
 
     def sealer(self, queue: str, *, is_encrypted: bool) -> Seal | None:

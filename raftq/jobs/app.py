@@ -132,7 +132,7 @@ class Jobs:
         """The arguments of `configure`, which handler processes repeat."""
         self.app_module: str | None = None
         """Internal: what `--app` has imported. It may set up what the tasks need, so processes import it first."""
-        self._tasks = TaskRegistry(list(self._settings.queues))
+        self._tasks = TaskRegistry(self._settings)
         self._connection: _Connection | None = None
         self._open_backends = WeakSet[ClusterBackend]()
         """That of `_connection`, and replaced ones that a job or a call still uses."""
@@ -161,7 +161,7 @@ class Jobs:
         settings = Settings.read(self._given | configured)
         for task in self._tasks:
             settings.check_key_name(task.queue_name)
-        self._settings = settings
+        self._settings = self._tasks.settings = settings
         self._configured = configured
         self._connection = None  # It closes once no job and no call uses it.
 

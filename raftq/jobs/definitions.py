@@ -34,6 +34,7 @@ from raftq.jobs.values.hints import TypeHint
 from raftq.jobs.values.kinds import TYPED, kind_of
 from raftq.jobs.values.shapes import shape_digest
 from raftq.jobs.values.templates import format_typed
+from raftq.jobs.values.value_free import with_value_free
 from raftq.reserved_names import APPLICATION_LABEL
 from raftq.text.parsing import Duration
 from raftq.worker import Schedule
@@ -155,7 +156,7 @@ class TaskDefinition(DeclaredTask):
         """Return the call with JSON arguments, for its message. Raises: InvalidCall if no worker could run it."""
         # A misfit says why the function would refuse the arguments.
         if problem := misfit_before_call(self, call, may_lack_arguments=False):
-            raise InvalidCall(problem)
+            raise with_value_free(InvalidCall(problem), problem)
         functions = [] if self.is_remote else [self.function]
         if failed is not None:
             functions.append(failed.function)
@@ -194,9 +195,9 @@ class TaskDefinition(DeclaredTask):
 class TaskRegistry:
     """The tasks of one `Jobs`, by name."""
 
-    def __init__(self, configured_queues: Sequence[str] = ()) -> None:
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
         self._tasks: dict[str, TaskDefinition] = {}
-        self._configured_queues = configured_queues
         self._senders: dict[tuple[str, str], TaskDefinition] = {}
         """By queue and name: remote tasks (run by another service), and those that `using` sends to another queue."""
         self._given_keys: set[tuple[str, str]] = set()
@@ -272,8 +273,13 @@ class TaskRegistry:
 
     def declared_queues(self) -> set[str]:
         """Return the queues that the application's calls may go to."""
-        names = self.named_queues().union(self._configured_queues)
+        names = self.named_queues().union(self.settings.queues)
         return names - {*APPLICATION_LOGS, FLOWS_QUEUE}
+
+    def queues_with_results(self) -> set[str]:
+        """Return the queues of the tasks that use the result log, also remote ones."""
+        tasks = [*self, *self._senders.values()]
+        return {task.queue_name for task in tasks if task.keep_result or task.unique is not None}
 
     def check_declared(self, queue_name: object) -> None:
         """Refuse an undeclared queue: a typo would create a queue without a worker. Raises: InvalidArgument."""
@@ -311,7 +317,7 @@ class TaskRegistry:
     def read(self, call: Call) -> Call:
         """Return a known task's call with the arguments that its sender meant. Raises: InvalidCall."""
         if call.argument_names and (problem := misfit_of_order(self._tasks[call.task], call)):
-            raise InvalidCall(problem)
+            raise with_value_free(InvalidCall(problem), problem)
         if not call.typed_arguments and not call.hinted_arguments:
             return call
         tasks = [self._tasks[call.task], self.get(call.annotated_by or "")]
@@ -324,7 +330,7 @@ class TaskRegistry:
     def new_queue(self, settings: Settings, queue_name: str) -> dict[str, Any]:
         """The options to create a queue with, so that it can do what its tasks declare."""
         if queue_name == FLOWS_QUEUE:
-            return settings.new_flows_queue(is_encrypted=False)
+            return settings.new_flows_queue(has_encrypted_sibling=False)
         tasks = self._using(queue_name)
         limits = [task.options.delivery_limit or 0 for task in tasks]
         defaults: dict[str, Any] = {

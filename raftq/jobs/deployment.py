@@ -21,6 +21,7 @@ from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.jobs.definitions import OnFailure, TaskRegistry, promises_result
 from raftq.jobs.on_failure import on_failure_problem
+from raftq.jobs.values.value_free import describe_without_values
 from raftq.jobs.worker_plan import WorkerPlan, shared_keys
 
 _GONE: Final = Incompatibility(
@@ -92,7 +93,8 @@ class JobsDeployment(Deployment):
         try:
             self.tasks.read(call)
         except InvalidCall as error:
-            return changed_arguments(str(error))
+            misfit = changed_arguments(str(error))
+            return misfit._replace(value_free_reason=describe_without_values(error))
         return renamed_parameter(task, call) or undescribed_class(task, call)
 
     def flow_queues(self) -> list[str]:

@@ -48,7 +48,8 @@ from raftq.jobs.on_failure import FailureSender, failure_call
 from raftq.jobs.outcomes import JobOutcome, trace_of, without_shape
 from raftq.jobs.reporting import ProgressReporter
 from raftq.jobs.values.hints import ANY
-from raftq.jobs.worker_plan import Reduction, WorkerPlan, shared_keys
+from raftq.jobs.values.value_free import hiding_values
+from raftq.jobs.worker_plan import WorkerPlan, shared_keys
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import (
@@ -108,10 +109,23 @@ class JobHandler(SupervisedHandler):
         self._check_blocking = partial(refuse_deadlock, ())
         self._notes: NoteWriters | None = None  # Records schedules and failures for tools.
         self._on_failure: FailureSender | None = None
+        self._key_names = settings.key_names()
+        self._encryption: dict[int, bool] = {}
+        """By id, whether each of the worker's queues is encrypted. A handler process knows none."""
 
-    def __reduce__(self) -> Reduction:
+    def __reduce__(self) -> tuple[Any, ...]:
         assert self._plan.reduction is not None, "only a worker with processes pickles its handler"
-        return self._plan.reduction
+        return *self._plan.reduction, {"_key_names": self._key_names}
+
+    def _is_encrypted(self, call: Call, message: BaseMessage) -> bool:
+        """Return whether errors must hide the job's values. In doubt, they do."""
+        known = self._encryption.get(message.source.target.queue_id)
+        if known is not None:
+            return known
+        task = self._tasks.get(call.task)
+        if task is None or task.queue_name != self._settings.queue_name(message.queue):
+            return bool(self._key_names)  # A dead letter keeps the key of its first queue.
+        return not self._key_names.isdisjoint({message.queue, "*"})
 
     # --- In the worker's own process ---------------------------------------------------------
 
@@ -128,11 +142,13 @@ class JobHandler(SupervisedHandler):
             require_main_thread(own_tasks)
         queues = TaskQueues(client, settings, partial(self._tasks.new_queue, settings))
         await prepare_queues(queues, work)
+        for queue in filter(None, map(queues.known, work.queue_names)):
+            self._encryption[queue.id] = bool(queue.config.get("encrypted"))
         sender = ClusterJobs(client, settings, self._tasks)
         self._on_failure = FailureSender(client, queues, sender.store)
         for name in work.queue_names:
             await self._on_failure.prepare(name, self._tasks.sent_to(name))
-        self._results = ResultLog(client, queues)
+        self._results = ResultLog(client, queues, self._tasks.queues_with_results)
         with_results = [
             name
             for name in work.queue_names
@@ -200,7 +216,8 @@ class JobHandler(SupervisedHandler):
         self, on_failure: OnFailure, call: Call, message: BaseMessage, error: str
     ) -> None:
         assert self._on_failure is not None
-        outgoing = failure_call(on_failure, call, self._tasks)
+        is_encrypted = self._is_encrypted(call, message)
+        outgoing = failure_call(on_failure, call, self._tasks, is_encrypted=is_encrypted)
         failure = Failure(job_id=self.job_id(message), task=call.task, error=error)
         await self._on_failure.send_until_stored(outgoing, failure, message)
 
@@ -283,7 +300,8 @@ class JobHandler(SupervisedHandler):
         if misfit := misfit_before_call(task, call, may_lack_arguments=False):
             self._wait_for_newer_worker(call, message, misfit)
         try:
-            call = self._tasks.read(call)
+            is_encrypted = partial(self._is_encrypted, call, message)
+            call = hiding_values(partial(self._tasks.read, call), is_encrypted=is_encrypted)
         except InvalidValue:
             raise
         except InvalidCall as error:
@@ -359,6 +377,7 @@ class JobHandler(SupervisedHandler):
             report.details = outcome.encode()
         else:
             returns = ANY if attempt.task is None else attempt.task.returns
+            outcome.is_encrypted = self._is_encrypted(attempt.call, settlement.message)
             report.details = outcome.encode_with(attempt.value, returns)
 
 

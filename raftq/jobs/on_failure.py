@@ -34,6 +34,7 @@ from raftq.jobs.core.startup import through_outage
 from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry
 from raftq.jobs.failure import Failure, with_failure
 from raftq.jobs.unique import SentCall
+from raftq.jobs.values.value_free import describe_without_values
 from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.text.parsing import parse_size
 from raftq.worker.loading import signature_of
@@ -104,8 +105,10 @@ def _size_limit(options: Mapping[str, Any]) -> int:
     return parse_size(given, "max_message_bytes")
 
 
-def failure_call(on_failure: OnFailure, call: Call, tasks: TaskRegistry) -> OutgoingCall:
-    """Build the `on_failure` call for a failed call.
+def failure_call(
+    on_failure: OnFailure, call: Call, tasks: TaskRegistry, *, is_encrypted: bool
+) -> OutgoingCall:
+    """Build the `on_failure` call for a failed call, whose queue `is_encrypted` or not.
 
     A call from another version of the application may not fit. It is passed on as it is, without a
     key, so that it waits for a worker that it fits, or becomes a dead job that can be seen.
@@ -119,7 +122,7 @@ def failure_call(on_failure: OnFailure, call: Call, tasks: TaskRegistry) -> Outg
         log.warning(
             "the arguments of a dead job do not fit %s, and are passed on as they are: %s",
             other.name,
-            escape(describe(error)),
+            escape(describe_without_values(error) if is_encrypted else describe(error)),
         )
     copy = replace(
         call,

@@ -31,6 +31,7 @@ from raftq.errors import JobFailed, JobNotFound, RaftqError
 from raftq.failures import without_given_up
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.results import may_name_class, read_result, write_result
+from raftq.jobs.values.value_free import class_names, describe_without_values
 from raftq.worker.logs import describe, escape, log
 
 _UNSTORABLE: Final = "unstorable_result"
@@ -61,6 +62,8 @@ class JobOutcome(msgspec.Struct, kw_only=True):
     """For a typed value, a description of the annotation that it was written with, or only its digest."""
     returned_by: str | None = None
     """In the record of a flow (workflow), the task of its last call."""
+    is_encrypted: bool = False
+    """Whether the task's queue is encrypted, so that no error may quote its value."""
 
     def encode(self) -> bytes:
         """Return the record as JSON. Unlike msgspec, `json` keeps NaN and huge integers."""
@@ -72,6 +75,8 @@ class JobOutcome(msgspec.Struct, kw_only=True):
             del fields["shape"]
         if self.returned_by is None:
             del fields["returned_by"]
+        if not self.is_encrypted:
+            del fields["is_encrypted"]
         return fields
 
     def encode_with(self, value: object, returns: TypeHint) -> bytes:
@@ -87,14 +92,19 @@ class JobOutcome(msgspec.Struct, kw_only=True):
                     "return annotation, which does not fit it: %s",
                     self.id,
                     escape(self.task),
-                    escape(describe(misfit)),
+                    escape(self._describe(misfit, returns)),
                 )
             is_typed = shape is not None
             return msgspec.structs.replace(
                 self, value=data, is_typed=is_typed, shape=shape
             ).encode()
         except Exception as error:
-            return self._without_value(error).encode()
+            return self._without_value(self._describe(error, returns)).encode()
+
+    def _describe(self, error: Exception, returns: TypeHint) -> str:
+        if not self.is_encrypted:
+            return describe(error)
+        return f"the return value ({class_names([returns])}): {describe_without_values(error)}"
 
     def read_value(self, returns: TypeHint) -> Any:
         """Return the value as the annotated type. Raises: JobFailed if it does not fit this version of the task."""
@@ -102,7 +112,10 @@ class JobOutcome(msgspec.Struct, kw_only=True):
             return read_result(self.value, self.shape, returns) if self.is_typed else self.value
         except Exception as error:
             what = "has succeeded, but its return value does not fit this version of the task"
-            raise _job_failed(self.id, what, _UNREADABLE, describe(error), "") from error
+            failure = _job_failed(self.id, what, _UNREADABLE, self._describe(error, returns), "")
+            if not self.is_encrypted:
+                raise failure from error
+        raise failure  # Outside the `except` block, because a context would quote the value.
 
     def failed(self, reason: str, error: str, trace: str) -> "JobOutcome":
         return msgspec.structs.replace(
@@ -113,19 +126,19 @@ class JobOutcome(msgspec.Struct, kw_only=True):
             traceback=trace[-_TEXT_LENGTH_MAX:],
         )
 
-    def _without_value(self, error: BaseException) -> "JobOutcome":
+    def _without_value(self, error: str) -> "JobOutcome":
         log.warning(
             "the result of the job %s of %s cannot be stored: %s",
             self.id,
             escape(self.task),
-            escape(describe(error)),
+            escape(error),
         )
-        return msgspec.structs.replace(self, value=None, reason=_UNSTORABLE, error=describe(error))
+        return msgspec.structs.replace(self, value=None, reason=_UNSTORABLE, error=error)
 
     def encode_short(self, error: RaftqError) -> bytes:
         """Return the record without its value or traceback, for when it is too large for the log."""
         if self.state == "acked":
-            return self._without_value(error).encode()
+            return self._without_value(describe(error)).encode()
         return msgspec.structs.replace(self, error=self.error[:200], traceback="").encode()
 
     def status(self) -> MessageStatus:

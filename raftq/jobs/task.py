@@ -3,7 +3,7 @@
 import secrets
 import time
 from collections.abc import Callable
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar
 from uuid import UUID
 
@@ -19,6 +19,7 @@ from raftq.jobs.core.task_options import key_bytes
 from raftq.jobs.core.trace_headers import trace_headers
 from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry, check_priority
 from raftq.jobs.job import Job, JobBackend
+from raftq.jobs.values.value_free import hiding_values, value_free_text, with_value_free
 from raftq.text.parsing import Duration
 
 Arguments = ParamSpec("Arguments")
@@ -144,6 +145,17 @@ class Task(Generic[Arguments, Result]):
         self, args: tuple[Any, ...], kwargs: dict[str, Any], failed: TaskDefinition | None = None
     ) -> OutgoingCall:
         """Validate and encode a call. For an `on_failure` call, `failed` is the task whose arguments it gets."""
+        return hiding_values(
+            partial(self._encode, args, kwargs, failed), is_encrypted=self._may_be_encrypted
+        )
+
+    def _may_be_encrypted(self) -> bool:
+        queue_name = self._overrides.queue or self._definition.queue_name
+        return self._tasks.settings.may_be_encrypted(queue_name)
+
+    def _encode(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], failed: TaskDefinition | None
+    ) -> OutgoingCall:
         task, overrides = self._definition, self._overrides
         # This converts the arguments to JSON.
         written = task.written(Call(task=task.name, args=list(args), kwargs=kwargs), failed)
@@ -152,9 +164,9 @@ class Task(Generic[Arguments, Result]):
             try:
                 failure = task.on_failure.outgoing(args, kwargs, failed or task)
             except (InvalidArgument, InvalidCall) as error:
-                raise InvalidCall(
-                    f"the on_failure of {task.name} must take the same arguments: {error}"
-                ) from None
+                problem = f"the on_failure of {task.name} must take the same arguments"
+                refusal = InvalidCall(f"{problem}: {error}")
+                raise with_value_free(refusal, f"{problem}: {value_free_text(error)}") from None
             failure_body = shortest_body(failure.call, failure.body)
             failure_bytes = max(len(failure_body), failure.failure_bytes)
         delay = overrides.delay or None
@@ -171,7 +183,8 @@ class Task(Generic[Arguments, Result]):
             # The call may be encoded again, as with a unique token, after its caller has gone on.
             call = with_arguments_of(call, body)
         except (ValueError, RecursionError) as error:
-            raise InvalidCall(f"the arguments of {task.name} are not plain JSON: {error}") from None
+            problem = f"the arguments of {task.name} are not plain JSON"
+            raise with_value_free(InvalidCall(f"{problem}: {error}"), problem) from None
         queue_name = overrides.queue or task.queue_name
         key = overrides.key or task.key(task.options.key, args, kwargs)
         # Set if `unique=` may coalesce the call into a waiting job.

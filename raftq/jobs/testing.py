@@ -247,7 +247,9 @@ class _RecordedJob:
 
     def _report_failure(self) -> None:
         if self._task.on_failure is not None:
-            outgoing = failure_call(self._task.on_failure, decode(self._body), self._tasks)
+            outgoing = failure_call(
+                self._task.on_failure, decode(self._body), self._tasks, is_encrypted=False
+            )
             failure = Failure(job_id=self.id, task=self.task_name, error=self.now.error)
             self._send_on_failure(outgoing, failure)
 

@@ -19,6 +19,7 @@ from raftq.contrib.django.results import ResultStore
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.trace_headers import trace_headers
+from raftq.jobs.values.value_free import hiding_values
 
 
 class OutgoingTask:
@@ -32,10 +33,17 @@ class OutgoingTask:
     ) -> None:
         self.result, self._cluster, self._results = result, cluster, results
         task, args, kwargs = result.task, result.args, result.kwargs
+
+        def fill_templates() -> tuple[bytes | None, str | None]:
+            """The key and the dedup id come from the task's format strings over its arguments."""
+            key = declaration.key(declaration.options.key, args, kwargs)
+            return key, declaration.dedup_id(args, kwargs)
+
         try:
-            # The key and the dedup id come from the task's format strings over its arguments.
-            self.key = declaration.key(declaration.options.key, args, kwargs)
-            dedup_id = declaration.dedup_id(args, kwargs)
+            self.key, dedup_id = hiding_values(
+                fill_templates,
+                is_encrypted=lambda: cluster.queues.settings.may_be_encrypted(task.queue_name),
+            )
         except InvalidArgument as error:
             raise InvalidTask(f"{task.module_path}: {error}") from error
         self.call = Call(

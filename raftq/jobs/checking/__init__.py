@@ -9,6 +9,7 @@ plans       does the same for the calls that flows (workflows) have yet to make
 signatures  compares a call with the function inside its task's decorators
 undescribed finds the calls that a changed enum or named tuple would alter unnoticed
 grants      finds the permissions that the worker lacks
+plain_logs  finds the logs that lack the encryption of a queue
 assess      applies the rules, including those that a starting worker applies
 report      the result
 output      prints the result as text or JSON, and shows the progress bar

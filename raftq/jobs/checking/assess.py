@@ -6,12 +6,14 @@ It makes no request. It checks queue options, encryption keys, the result log, s
 from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
+from raftq.calls.log_encryption import has_encrypted_sibling
 from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
 from raftq.client.options import read_queue_options
 from raftq.client.results import QueueSummary
 from raftq.jobs.checking.deployment import Deployment
 from raftq.jobs.checking.gather import DeploymentFacts
 from raftq.jobs.checking.grants import grant_findings, takes_flows
+from raftq.jobs.checking.plain_logs import plain_log_findings
 from raftq.jobs.checking.report import CheckReport
 from raftq.jobs.core.findings import Finding, Kind
 from raftq.jobs.core.queue_rules import queue_findings, result_log_findings
@@ -45,6 +47,7 @@ def assess(deployment: Deployment, facts: DeploymentFacts) -> CheckReport:
     findings += _schedules(deployment, facts, queues)
     if takes_flows(deployment, facts):  # A flow is a workflow of jobs.
         findings += _flows(settings, queues)
+    findings += plain_log_findings(deployment, queues, findings)
     findings += deployment.findings(queues)
     findings += grant_findings(deployment, facts, has_results=bool(with_results))
     findings += map(deployment.abandoned_finding, facts.abandoned)
@@ -139,7 +142,10 @@ def _result_log(settings: Settings, sources: list[str], queues: _Queues) -> Iter
     name = settings.queue(RESULTS_LOG)
     results = queues.get(name)
     if results is None:
-        options = settings.new_results_log(has_encrypted_queue=bool(encrypted))
+        is_needed = has_encrypted_sibling(
+            queues.values(), prefix=settings.queue_prefix, log=RESULTS_LOG, sources=sources
+        )
+        options = settings.new_results_log(has_encrypted_sibling=is_needed)
         results = _as_created(name, options, 0)
     if problem := result_log_problem(results, encrypted):
         yield Finding("problem", "unfit_queue", name, f"the log of results, {name!r}, {problem}")

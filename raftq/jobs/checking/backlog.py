@@ -48,6 +48,8 @@ class Backlog:
     has_promised_result: bool = False
     is_outbox: bool = False
     """Whether the jobs are rows of Django's outbox that have yet to be sent to the queue."""
+    is_encrypted: bool = False
+    """Whether the queue is, so that no finding may quote an argument."""
     _malformed: int = 0
     _groups: dict[tuple[str, str, str], IncompatibleJobs] = field(default_factory=dict)
 
@@ -71,7 +73,8 @@ class Backlog:
         if is_own_task:
             self.has_promised_result |= deployment.promises_result(call)
         if misfit is not None:
-            self._count(call.task, misfit, str(id_of(call)))
+            shown = misfit.without_values() if self.is_encrypted else misfit
+            self._count(call.task, shown, str(id_of(call)))
 
     @property
     def _location(self) -> str:

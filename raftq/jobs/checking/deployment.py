@@ -34,6 +34,11 @@ class Incompatibility(NamedTuple):
     name: str
     reason: str
     remedy: str = ""
+    value_free_reason: str = ""
+    """It replaces a `reason` that may quote an argument, for a job in an encrypted queue."""
+
+    def without_values(self) -> "Incompatibility":
+        return self._replace(reason=self.value_free_reason or self.reason)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -99,7 +99,10 @@ async def _gather_flows(
     if flows not in facts.queues:
         return
     described = await client.describe_queue(flows)
-    plans = FlowBacklog(flows, described.depth + described.dead)
+    plain = {name for name, queue in facts.queues.items() if not queue.config.get("encrypted")}
+    plans = FlowBacklog(flows, described.depth + described.dead, plain_queues=plain)
+    if flows in plain:  # Otherwise a missing queue may be created with encryption.
+        plain.update(facts.missing)
     facts.backlogs.append(plans)
     if not plans.total:
         return
@@ -134,7 +137,14 @@ async def _read_all(
     queues: list[QueueDescription],
     progress: Progress,
 ) -> list[Backlog]:
-    backlogs = [Backlog(queue.name, _depth(queue, deployment.subscription)) for queue in queues]
+    backlogs = [
+        Backlog(
+            queue.name,
+            _depth(queue, deployment.subscription),
+            is_encrypted=bool(queue.config.get("encrypted")),
+        )
+        for queue in queues
+    ]
     report = partial(_report, progress, backlogs)
     for queue, backlog in zip(queues, backlogs, strict=True):
         if not backlog.total:

@@ -7,6 +7,7 @@ needs it. Each finding includes the command that grants the permission, or that 
 import shlex
 from collections.abc import Iterable, Iterator
 
+from raftq.calls.log_encryption import has_encrypted_sibling
 from raftq.calls.log_names import (
     ABORTS_LOG,
     FAILURES_LOG,
@@ -49,8 +50,6 @@ def grant_findings(
 def _missing_logs(deployment: Deployment, facts: DeploymentFacts, user: User) -> Iterator[Finding]:
     """Report the optional logs that the worker may use but not create. Its grants on them have no effect yet."""
     prefix = deployment.settings.queue_prefix
-    has_encrypted_queue = any(queue.config.get("encrypted") for queue in facts.queues.values())
-    results = deployment.settings.new_results_log(has_encrypted_queue=has_encrypted_queue)
     for name, feature in _optional_logs(deployment):
         queue = prefix + name
         if queue in facts.missing and not user.may("manage", queue):
@@ -58,7 +57,10 @@ def _missing_logs(deployment: Deployment, facts: DeploymentFacts, user: User) ->
                 f"{queue!r} is needed for {feature}, but does not exist, "
                 f"and the user {user.name!r} may not create it"
             )
-            command = create_command(prefix, name, is_encrypted=results["encrypted"])
+            is_encrypted = deployment.settings.encrypts_logs or has_encrypted_sibling(
+                facts.queues.values(), prefix=prefix, log=name, sources=facts.queues.keys()
+            )
+            command = create_command(prefix, name, is_encrypted=is_encrypted)
             yield Finding("note", "new_queue", queue, text, f"As an administrator, run `{command}`")
 
 

@@ -5,7 +5,8 @@ of them (the plan), and its journal records which were enqueued and which succee
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from raftq.calls.flows.journal import FlowJournal
@@ -37,8 +38,12 @@ class _IncompatibleCalls(NamedTuple):
     calls: list[tuple[int | None, str, Incompatibility]]
 
 
+@dataclass
 class FlowBacklog(Backlog):
     """The tally of the queue of flows. A flow counts as one job, and a finding counts calls."""
+
+    plain_queues: set[str] = field(default_factory=set)
+    """A finding quotes arguments only of the calls for these queues."""
 
     async def read_from(
         self,
@@ -82,7 +87,7 @@ class FlowBacklog(Backlog):
             self.read += 1
             self.total = max(self.total, self.read)
             try:
-                found.append(_misfits_of(held, deployment))
+                found.append(_misfits_of(held, deployment, self.plain_queues))
             except MalformedTask:
                 self._malformed += 1
         return [each for each in found if each.calls]
@@ -109,7 +114,9 @@ class FlowBacklog(Backlog):
         return Finding(misfit.kind, misfit.name, self.queue, text, remedy)
 
 
-def _misfits_of(held: WalkedMessage, deployment: Deployment) -> _IncompatibleCalls:
+def _misfits_of(
+    held: WalkedMessage, deployment: Deployment, plain_queues: Container[str]
+) -> _IncompatibleCalls:
     """Check every call of one flow's message. Raises: MalformedTask."""
     message = held.message
     own_call = decode(message.body)
@@ -124,7 +131,8 @@ def _misfits_of(held: WalkedMessage, deployment: Deployment) -> _IncompatibleCal
     for member, planned in calls:
         call = planned.call
         if misfit := deployment.planned_misfit(planned.queue, call):
-            found.calls.append((member, call.task, misfit))
+            is_plain = deployment.settings.queue_prefix + planned.queue in plain_queues
+            found.calls.append((member, call.task, misfit if is_plain else misfit.without_values()))
     return found
 
 

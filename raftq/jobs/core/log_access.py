@@ -20,15 +20,15 @@ _WARN_EVERY_SECONDS: Final = 600
 _GRANT_SECONDS: Final = 10.0
 
 
-async def is_granted(client: BaseClient[Any], permission: str, queue: str) -> bool:
-    """Return whether the client's user has this permission on the queue. Raises: RaftqError."""
+async def is_granted(client: BaseClient[Any], permission: str | None, queue: str) -> bool:
+    """Return whether the client's user has this permission on the queue, or for None may see it. Raises: RaftqError."""
     try:
         user = await client.whoami()
     except RaftqError as error:
         if not lacks_operation(error):
             raise
         return True  # Such a node has no users.
-    return user.may(permission, queue)
+    return user.sees(queue) if permission is None else user.may(permission, queue)
 
 
 async def may_read(client: BaseClient[Any], queue: str) -> bool:
@@ -38,7 +38,7 @@ async def may_read(client: BaseClient[Any], queue: str) -> bool:
 class CachedPermission:
     """Caches whether the user has one permission on a queue or log, so that many jobs share one request."""
 
-    def __init__(self, client: BaseClient[Any], permission: str, queue: str) -> None:
+    def __init__(self, client: BaseClient[Any], permission: str | None, queue: str) -> None:
         self._client = client
         self._permission = permission
         self._queue = queue

@@ -24,8 +24,7 @@ from raftq.worker.monitoring import AbortNack
 
 
 def application_with(settings: Settings) -> ApplicationInfo:
-    options = settings.new_results_log(has_encrypted_queue=False)
-    return ApplicationInfo(settings.queue_prefix, options["encrypted"], settings.queues_with_keys)
+    return ApplicationInfo(settings.queue_prefix, settings.encrypts_logs, settings.queues_with_keys)
 
 
 class ApplicationMonitor:

@@ -58,7 +58,7 @@ from raftq.errors import (
     Throttled,
 )
 from raftq.jobs.core.log_access import is_granted
-from raftq.jobs.core.queues import provide_queue
+from raftq.jobs.core.queues import provide_log
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.core.workload import TaskSchedule
 from raftq.limits import MIB
@@ -148,13 +148,8 @@ class _NoteLog:
         await self._check_quota()
         queues = [await self._client.get_queue(name) for name in self.queues]
         has_encrypted_queue = any(queue.config.get("encrypted") for queue in queues)
-        results = self._settings.new_results_log(has_encrypted_queue=has_encrypted_queue)
-        options = {
-            "encrypted": results["encrypted"],
-            "audit_retention": 0,
-            **_RETENTION[self._kind],
-        }
-        found = await provide_queue(self._client, self.name, options)
+        prefix = self._settings.queue_prefix
+        found = await provide_log(self._client, prefix, self._kind, self._new_log, self.queues)
         if found.config.get("encrypted"):
             # The log uses those queues' encryption key.
             borrow_key(self._client, self.name, self._key_sources())
@@ -164,6 +159,10 @@ class _NoteLog:
         self._producer = self._client.producer(self.name)
         await self._producer.open()
         self._checked_id = found.id
+
+    def _new_log(self, *, has_encrypted_sibling: bool) -> dict[str, Any]:
+        is_encrypted = has_encrypted_sibling or self._settings.encrypts_logs
+        return {"encrypted": is_encrypted, "audit_retention": 0, **_RETENTION[self._kind]}
 
     async def show_prefix(self) -> None:
         """Create the log if no label and no other log tells tools the application's prefix.

@@ -59,7 +59,7 @@ class CheckedProgressLog:
             queue = await self._log.client.get_queue(name)
             may_create = await self._manage.is_given()
             if not may_create and not await may_exist(self._log.client, self.name):
-                raise self._log.creation_denied(queue)
+                raise await self._log.creation_denied(queue)
             found = await self._log.provide(queue)
             if queue.config.get("encrypted") and not found.config.get("encrypted"):
                 raise InvalidArgument(

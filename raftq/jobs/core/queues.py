@@ -11,12 +11,14 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftq.calls.format import Call, body_with_digest, level_of, shortest_body, with_names
+from raftq.calls.log_encryption import must_encrypt
+from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.client.api import QueueClient
 from raftq.client.encryption import MARKED_OVERHEAD_BYTES
 from raftq.client.options import MessageOptions
@@ -240,9 +242,12 @@ class TaskQueues:
 
     async def _provide(self, queue_name: str, *, awaits_deletion: bool) -> QueueSummary:
         wanted = self._new_queue(queue_name)
-        queue = await provide_queue(
-            self._client, self.settings.queue(queue_name), wanted, awaits_deletion=awaits_deletion
-        )
+        if queue_name == FLOWS_QUEUE:
+            new_log = self.settings.new_flows_queue
+            queue = await provide_log(self._client, self.settings.queue_prefix, queue_name, new_log)
+        else:
+            name = self.settings.queue(queue_name)
+            queue = await provide_queue(self._client, name, wanted, awaits_deletion=awaits_deletion)
         self._remember(queue_name, queue, wanted)
         return queue
 
@@ -309,10 +314,40 @@ async def provide_queue(
     The lookup comes first, because a user may be allowed to use a queue and not to create it.
     A queue that is being deleted takes no calls. With `awaits_deletion`, it is created again once it is gone.
     """
+    found = await _find_queue(client, name, awaits_deletion=awaits_deletion)
+    return found or await _create_queue(client, name, options, awaits_deletion=awaits_deletion)
+
+
+class NewLog(Protocol):
+    """Returns the options to create an auxiliary log with."""
+
+    def __call__(self, *, has_encrypted_sibling: bool) -> dict[str, Any]: ...
+
+
+async def provide_log(
+    client: QueueClient[Any], prefix: str, log: str, new_log: NewLog, sources: Collection[str] = ()
+) -> QueueSummary:
+    """Like `provide_queue`, for an auxiliary log or the queue of flows. `sources` is as for `must_encrypt`."""
+    if found := await _find_queue(client, prefix + log, awaits_deletion=True):
+        return found
+    is_needed = await must_encrypt(client, prefix=prefix, log=log, sources=sources)
+    options = new_log(has_encrypted_sibling=is_needed)
+    return await _create_queue(client, prefix + log, options, awaits_deletion=True)
+
+
+async def _find_queue(
+    client: QueueClient[Any], name: str, *, awaits_deletion: bool
+) -> QueueSummary | None:
     with suppress(QueueNotFound):
         queue = await client.get_queue(name)
         if not awaits_deletion or queue.state not in {"sealing", "deleting"}:
             return await once_created(client, queue)
+    return None
+
+
+async def _create_queue(
+    client: QueueClient[Any], name: str, options: dict[str, Any], *, awaits_deletion: bool
+) -> QueueSummary:
     if target := options.get("dead_letter_queue"):
         inherited: dict[str, Any] = {each: options[each] for each in _INHERITED if each in options}
         await provide_queue(client, target, inherited, awaits_deletion=awaits_deletion)

@@ -5,7 +5,8 @@ The log is indexed by key. Each job has one key, under which every write adds a 
 Rules:
 1. A worker repeats a write until it succeeds, whatever the error, and only then settles the job.
    Giving up would lose the result, and failing the job would repeat work that is done.
-2. Nothing of a job in an encrypted queue is written to a log that is not encrypted.
+2. Nothing of a job in an encrypted queue is written to a log that is not encrypted. A flow is judged by the
+   queues of its jobs (`raftq.jobs.flows.exposure`), so that a plain log serves the flows of plain tasks.
 3. An encrypted log without a key of its own takes that of the queues, but only if they all have the same.
    A choice among several could differ between processes, and leave a reader without the key.
 4. A write counts only in a log that has been checked. The client follows a name to a new queue without an
@@ -20,6 +21,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftq.backoff import Backoff
+from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.client import tracing
 from raftq.client.borrowed_keys import borrow_key
 from raftq.client.client import BaseClient
@@ -27,7 +29,7 @@ from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.client.single_flight import SingleFlight
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
-from raftq.jobs.core.queues import TaskQueues, provide_queue
+from raftq.jobs.core.queues import TaskQueues, provide_log
 from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.worker.logs import describe, escape, log
 from raftq.worker.recurring import check_may_send
@@ -42,7 +44,14 @@ Shorten = Callable[[MessageTooLarge], bytes]
 class ResultLog:
     """Creates, writes and reads the result log. A `queue_name` is that of the job's queue."""
 
-    def __init__(self, client: BaseClient[Any], queues: TaskQueues) -> None:
+    def __init__(
+        self,
+        client: BaseClient[Any],
+        queues: TaskQueues,
+        declared_sources: Callable[[], Iterable[str]] = tuple,
+    ) -> None:
+        """`declared_sources` returns the names of all queues whose tasks are known to use the log."""
+        self._declared_sources = declared_sources
         self._client = client
         self._queues = queues
         self._log: QueueSummary | None = None
@@ -59,12 +68,12 @@ class ResultLog:
         Raises: RaftqError if it cannot take these queues' results.
         """
         # `summary` creates a missing queue, and caches it.
-        queues = [await self._queues.summary(name) for name in queue_names]
+        queues = [await self._queues.summary(name) for name in queue_names if name != FLOWS_QUEUE]
         encrypted = [queue.name for queue in queues if queue.config.get("encrypted")]
         settings = self._queues.settings
         found = self._log
         if found is None:
-            look_up = partial(self._look_up, has_encrypted_queue=bool(encrypted))
+            look_up = partial(self._look_up, encrypted)
             found = await self._lookups.run(bool(encrypted), look_up, seconds=self._client.timeout)
         problem = result_log_problem(found, encrypted)
         self._log = None if problem else found  # An operator may replace a log that is refused.
@@ -74,9 +83,13 @@ class ResultLog:
             borrow_key(self._client, found.name, settings.queues_with_keys)  # Rule 3.
         return found
 
-    async def _look_up(self, *, has_encrypted_queue: bool) -> QueueSummary:
-        options = self._queues.settings.new_results_log(has_encrypted_queue=has_encrypted_queue)
-        return await provide_queue(self._client, self.name, options)
+    async def _look_up(self, encrypted_queues: list[str]) -> QueueSummary:
+        settings = self._queues.settings
+        prefix = settings.queue_prefix
+        sources = [*encrypted_queues, *(prefix + name for name in self._declared_sources())]
+        return await provide_log(
+            self._client, prefix, RESULTS_LOG, settings.new_results_log, sources
+        )
 
     def forget(self) -> None:
         """Drop the cached log, so that the next `provide` looks it up again."""

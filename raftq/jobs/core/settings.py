@@ -4,6 +4,7 @@
 """
 
 import logging
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Final, Self
@@ -12,6 +13,7 @@ import msgspec
 
 from raftq.calls.flows.plan import PLAN_BYTES_MAX
 from raftq.client.api import ClientOptions
+from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.client.options import duration_us, read_queue_options
 from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument
@@ -123,27 +125,43 @@ class Settings:
             defaults["encrypted"] = True
         return defaults | given
 
-    def new_results_log(self, *, has_encrypted_queue: bool) -> dict[str, Any]:
-        """The options to create the log of results with. It is encrypted if any queue is."""
-        wants_encryption = any(
-            given.get("encrypted") for given in (self.queue_options, *self.queues.values())
-        )
+    @property
+    def encrypts_logs(self) -> bool:
+        """Whether these settings ask for encrypted logs. An encrypted sibling in the cluster does too."""
+        all_options = self.queue_options, *self.queues.values()
+        has_encrypted_queue = any(given.get("encrypted") for given in all_options)
+        is_implied = has_encrypted_queue or bool(self.queues_with_keys)
+        return bool(self.results_options.get("encrypted", is_implied))
+
+    def new_results_log(self, *, has_encrypted_sibling: bool) -> dict[str, Any]:
+        """The options to create the log of results with."""
         return {
             "index_keys": True,
             "forget_keys": True,
             "retain_seconds": self.results_ttl,
-            "encrypted": has_encrypted_queue or wants_encryption or bool(self.queues_with_keys),
+            "encrypted": has_encrypted_sibling or self.encrypts_logs,
             **self.results_options,
         }
 
-    def new_flows_queue(self, *, is_encrypted: bool) -> dict[str, Any]:
-        """Return the options to create the queue of flows (workflows) with. It is encrypted like the result log."""
+    def new_flows_queue(self, *, has_encrypted_sibling: bool) -> dict[str, Any]:
+        """Return the options to create the queue of flows (workflows) with."""
         return {
             "delivery_limit": None,
             "priorities": 1,
             "max_message_bytes": PLAN_BYTES_MAX,
-            "encrypted": self.new_results_log(has_encrypted_queue=is_encrypted)["encrypted"],
+            "encrypted": has_encrypted_sibling or self.encrypts_logs,
         }
+
+    def key_names(self) -> frozenset[str]:
+        """Return the names that have keys, in `encryption_keys` or else in the variable. Raises: InvalidArgument."""
+        if self.client.get("encryption_keys") is None:
+            return frozenset(read_keys(os.environ.get(KEYS_VARIABLE, "")))
+        return frozenset(self._keys)
+
+    def may_be_encrypted(self, queue_name: str) -> bool:
+        """Guess without a request whether a queue is encrypted. A sender to one that is must have its key."""
+        has_key = not self.key_names().isdisjoint({self.queue_prefix + queue_name, "*"})
+        return has_key or bool(self.given_for(queue_name).get("encrypted"))
 
     @property
     def _keys(self) -> Mapping[str, Any]:

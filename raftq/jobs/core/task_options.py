@@ -25,6 +25,7 @@ from raftq.jobs.core.template_fields import (
     is_single_field,
     numbered_values,
 )
+from raftq.jobs.values.value_free import value_free_text, with_value_free
 from raftq.limits import MAX_DELIVERY_LIMIT
 from raftq.queue_options import OPTIONS
 from raftq.worker.loading import signature_of
@@ -123,7 +124,11 @@ class DeclaredTask:
         if template is None:
             return None
         key = self._render(template, "key", args, kwargs)
-        checked_key(key)
+        try:
+            checked_key(key)
+        except InvalidArgument as error:
+            with_value_free(error, str(error))  # It has only the limit.
+            raise
         return key
 
     def dedup_id(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
@@ -148,8 +153,15 @@ class DeclaredTask:
             elif isinstance(template, str):
                 value = template.format()
         except _TEMPLATE_ERRORS as error:
-            raise InvalidArgument(f"{name} does not fit the arguments: {error!r}") from error
-        return key_bytes(value, name)
+            refusal = InvalidArgument(f"{name} does not fit the arguments: {error!r}")
+            value_free = f"the {name} of {self.name} does not fit the arguments"
+            raise with_value_free(refusal, f"{value_free}: {value_free_text(error)}") from error
+        try:
+            return key_bytes(value, name)
+        except InvalidArgument as error:
+            value_free = f"the {name} of {self.name} must be Unicode text"
+            with_value_free(error, f"{value_free}, not this {type(value).__name__}")
+            raise
 
     def _fill_key(
         self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]

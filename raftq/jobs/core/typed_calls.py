@@ -9,14 +9,14 @@ single values.
 import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from raftq.calls.format import Call, joint_digest
 from raftq.errors import InvalidCall
-from raftq.jobs.core.binding import argument_hints
+from raftq.jobs.core.binding import argument_hints, positional_names
 from raftq.jobs.values.comparing import check_no_field_dropped, check_same, check_without_annotation
 from raftq.jobs.values.hints import TypeHint
 from raftq.jobs.values.kinds import HINTED, PLAIN, TYPED, kind_of
@@ -25,6 +25,7 @@ from raftq.jobs.values.refusals import UNDESCRIBED, Misfit, advice_for
 from raftq.jobs.values.sent_shapes import inferred_shape, remote_shape, shape_to_send
 from raftq.jobs.values.shapes import Shape, local_shape, telling_hints
 from raftq.jobs.values.translating import is_unchanged, read_changed
+from raftq.jobs.values.value_free import class_names, value_free_text, with_value_free
 from raftq.jobs.values.writing import write, write_all_fields
 
 _Functions = Sequence[Callable[..., Any]]
@@ -38,6 +39,36 @@ _ShapeJson = dict[str, Any]
 
 class InvalidValue(InvalidCall):
     """A class refuses a value although it has the sender's shape, so a newer worker would not help."""
+
+
+class _Argument(NamedTuple):
+    """One argument of a call, as errors name it."""
+
+    call: Call
+    slot: _Slot
+    functions: _Functions
+
+    def refusal(
+        self, kind: type[InvalidCall], what: str, cause: Exception, advice: str = ""
+    ) -> InvalidCall:
+        """Return the error that says what is wrong with it, with the value-free text for an encrypted task."""
+        name = self.slot + 1 if isinstance(self.slot, int) else self.slot
+        subject = f"argument {name!r} of {self.call.task}"
+        error = kind(f"{subject} {what}: {_problem(cause)}{advice}")
+        value_free = f"{subject} ({self._declaration()}) {what}: {value_free_text(cause)}{advice}"
+        return with_value_free(error, value_free)
+
+    def _declaration(self) -> str:
+        """Return its annotation, after the name of its parameter if the call does not give that."""
+        call, slot = self.call, self.slot
+        if slot not in _by_slot(call):  # Another program has listed it as typed.
+            return "missing"
+        classes = class_names(_hints(self.functions, call, slot))
+        if isinstance(slot, str) or not self.functions:
+            return classes
+        shape = len(call.args), tuple(call.kwargs)
+        names = positional_names(self.functions[0], *shape, takes_context=False)
+        return f"{names[slot]}: {classes}" if slot < len(names) else classes
 
 
 def write_arguments(call: Call, functions: _Functions, *, is_remote: bool = False) -> Call:
@@ -63,9 +94,9 @@ def write_arguments(call: Call, functions: _Functions, *, is_remote: bool = Fals
             elif kind == HINTED and (shape := _hinted_shape(value, hints, is_remote=is_remote)):
                 hinted[slot] = shape
         except Exception as error:
-            raise InvalidCall(
-                f"{_named(call, slot)} cannot be sent: {_problem(error)}. {advice_for(error)}"
-            ) from None
+            argument = _Argument(call, slot, functions)
+            advice = f". {advice_for(error)}"
+            raise argument.refusal(InvalidCall, "cannot be sent", error, advice) from None
     marked = replace(
         call,
         typed_arguments=list(typed) or None,
@@ -88,7 +119,8 @@ def read_arguments(call: Call, functions: _Functions) -> Call:
     shapes = dict(zip(slots, call.shapes or [], strict=False))
     # A call that is too large for its shapes has only their digest, in `types`.
     if call.types is not None and call.types != _own_digest(functions, call, slots):
-        raise InvalidCall(f"the call of {call.task} does not fit: {UNDESCRIBED}")
+        problem = f"the call of {call.task} does not fit: {UNDESCRIBED}"
+        raise with_value_free(InvalidCall(problem), problem)
     # An `on_failure` call is `annotated_by` the task that has failed.
     read_one = _read_checked if call.annotated_by is None else _read_for_on_failure
     for slot in slots:
@@ -96,9 +128,11 @@ def read_arguments(call: Call, functions: _Functions) -> Call:
             hints = _hints(functions, call, slot)
             values[slot] = read_one(values[slot], shapes.get(slot), hints, is_typed=slot in typed)
         except InvalidValue as error:
-            raise InvalidValue(f"{_named(call, slot)} is no longer valid: {error}") from None
+            argument = _Argument(call, slot, functions)
+            raise argument.refusal(InvalidValue, "is no longer valid", error) from None
         except Exception as error:
-            raise InvalidCall(f"{_named(call, slot)} does not fit: {_problem(error)}") from None
+            argument = _Argument(call, slot, functions)
+            raise argument.refusal(InvalidCall, "does not fit", error) from None
     return _with_values(call, values)
 
 
@@ -172,7 +206,8 @@ def _read_checked(
     else:
         value = read_changed(data, sent, hints)
     if is_typed and kind_of(value) == PLAIN:
-        raise TypeError("it is a typed value, and the parameter's annotation names no such type")
+        problem = "it is a typed value, and the parameter's annotation names no such type"
+        raise Misfit(problem, value_free=problem)
     return value
 
 
@@ -198,7 +233,7 @@ def _read_unchanged(data: Any, sent: Shape, hints: Sequence[TypeHint]) -> Any:
     try:
         return read(data, *telling_hints(hints), is_extended=sent.is_extended)
     except Exception as error:
-        raise InvalidValue(_problem(error)) from None
+        raise with_value_free(InvalidValue(_problem(error)), value_free_text(error)) from None
 
 
 def _hints(functions: _Functions, call: Call, slot: _Slot) -> Sequence[TypeHint]:
@@ -213,11 +248,6 @@ def _by_slot(call: Call) -> dict[_Slot, Any]:
 def _with_values(call: Call, values: dict[_Slot, Any]) -> Call:
     args = [values[position] for position in range(len(call.args))]
     return replace(call, args=args, kwargs={keyword: values[keyword] for keyword in call.kwargs})
-
-
-def _named(call: Call, slot: _Slot) -> str:
-    name = slot + 1 if isinstance(slot, int) else slot
-    return f"argument {name!r} of {call.task}"
 
 
 def _problem(error: Exception) -> str:

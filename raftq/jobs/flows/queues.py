@@ -5,13 +5,13 @@ log in which workers record each flow's progress and results.
 
 Rules:
 
-1. Both are encrypted if any of the application's queues is, because they store arguments and results.
+1. Both store arguments and results, so `raftq.calls.log_encryption` decides whether a new one is encrypted.
 2. Nothing of a job in an encrypted queue goes to either of them if it is not encrypted.
 """
 
 import asyncio
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -21,16 +21,17 @@ from msgspec.structs import replace
 from raftq.calls.flows.plan import FLOW_TASK, FlowPlan, encode_plan
 from raftq.calls.format import Call
 from raftq.calls.job_logs import ApplicationInfo, lend_key
+from raftq.calls.log_encryption import must_encrypt
 from raftq.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG, create_command
 from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.client.single_flight import SingleFlight
-from raftq.errors import AccessDenied, InvalidArgument, RaftqError
+from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.core.log_access import CachedPermission
-from raftq.jobs.core.queues import TaskQueues, deserves_second_try, provide_queue
+from raftq.jobs.core.queues import NewLog, TaskQueues, deserves_second_try, provide_log
 from raftq.jobs.core.result_log import ResultLog
-from raftq.jobs.definitions import KEEP_RESULT
+from raftq.jobs.definitions import KEEP_RESULT, TaskRegistry
 from raftq.jobs.flows.planning import lacks_window
 from raftq.limits import MAX_MESSAGE_BYTES
 
@@ -55,14 +56,16 @@ class FlowSender:
         application: ApplicationInfo,
         queues: TaskQueues,
         results: ResultLog,
+        tasks: TaskRegistry,
     ) -> None:
         self._client = client
         self._application = application  # Its queues' prefix, and its encryption settings.
         self._queues = queues
         self._results = results
+        self._tasks = tasks
         self._is_prepared_for: set[tuple[str, ...]] = set()
         """The sets of encrypted queues for which the journal and the log of results were checked."""
-        self._grants: dict[str, CachedPermission] = {}
+        self._grants: dict[tuple[str | None, str], CachedPermission] = {}
         self._lookups = SingleFlight[Mapping[str, Any] | None]()
         self._preparations = SingleFlight[None]()
         self._journal_id: int | None = None
@@ -81,9 +84,11 @@ class FlowSender:
 
     async def _may_send(self, queue_name: str) -> bool:
         """Return whether the user may send to the queue. A refusal for each flow would fill the audit trail."""
-        queue = self._application.prefix + queue_name
-        grant = self._grants.setdefault(queue_name, CachedPermission(self._client, "send", queue))
-        return await grant.is_given()
+        return await self._grant("send", queue_name).is_given()
+
+    def _grant(self, permission: str | None, queue_name: str) -> CachedPermission:
+        grant = CachedPermission(self._client, permission, self._application.prefix + queue_name)
+        return self._grants.setdefault((permission, queue_name), grant)
 
     async def send(self, plan: FlowPlan) -> tuple[Call, Receipt]:
         """Return once the cluster has stored the plan."""
@@ -121,7 +126,10 @@ class FlowSender:
         keyed = {each.queue: each for each in calls if each.has_declared_key}
         for name in dict.fromkeys(each.queue for each in calls):
             if self._queues.known(name) is None and not await self._may_send(name):
-                continue  # Only workers need rights on these queues.
+                # Only workers need rights on these queues.
+                if await self._is_visibly_encrypted(name):
+                    encrypted.add(name)
+                continue
             with suppress(AccessDenied):  # It is missing, and a worker may create it.
                 queue = await self._queues.summary(name)
                 if not queue.config.get("dedup_window_us"):
@@ -133,26 +141,43 @@ class FlowSender:
                     encrypted.add(name)
         return tuple(sorted(encrypted))
 
+    async def _is_visibly_encrypted(self, queue_name: str) -> bool:
+        """Return whether a queue to which the user may not send is encrypted, if another grant shows that."""
+        queue = self._application.prefix + queue_name
+        if await self._grant(None, queue_name).is_given():
+            with suppress(AccessDenied, QueueNotFound):
+                return bool((await self._client.get_queue(queue)).config.get("encrypted"))
+        return False
+
     async def _prepare(self, encrypted: Sequence[str]) -> None:
         """Create the journal first, because workers begin once the queue of flows exists."""
         application = self._application
         if encrypted:
             application = application._replace(is_encrypted=True)
+        sources = [application.prefix + name for name in self._tasks.declared_queues()]
         with suppress(AccessDenied):  # A sender needs no right to the journal.
-            journal = await provide_journal(self._client, application)
+            journal = await provide_journal(self._client, application, sources)
             self._journal_id = journal.id
             if encrypted and not journal.config.get("encrypted"):
                 raise unencrypted(journal.name, application.prefix + encrypted[0])
-        options = self._queues.settings.new_flows_queue(is_encrypted=application.is_encrypted)
-        await _provide(self._client, application, FLOWS_QUEUE, options)
+        new_log = self._queues.settings.new_flows_queue
+        await _provide(self._client, application, FLOWS_QUEUE, new_log, sources)
         with suppress(AccessDenied):
-            await self._results.provide([FLOWS_QUEUE])
+            results = await self._results.provide([FLOWS_QUEUE])
+            if encrypted and not results.config.get("encrypted"):
+                self._results.forget()  # An operator may replace it.
+                raise unencrypted(results.name, application.prefix + encrypted[0])
 
 
-async def provide_journal(client: BaseClient[Any], application: ApplicationInfo) -> QueueSummary:
-    """Create the journal if it is missing, and return it. Raises: RaftqError."""
-    options = {**_JOURNAL_OPTIONS, "encrypted": application.is_encrypted}
-    journal = await _provide(client, application, JOURNAL_LOG, options)
+def _new_journal(*, has_encrypted_sibling: bool) -> dict[str, Any]:
+    return {**_JOURNAL_OPTIONS, "encrypted": has_encrypted_sibling}
+
+
+async def provide_journal(
+    client: BaseClient[Any], application: ApplicationInfo, sources: Collection[str] = ()
+) -> QueueSummary:
+    """Create the journal if it is missing, and return it. `sources` are the declared queues. Raises: RaftqError."""
+    journal = await _provide(client, application, JOURNAL_LOG, _new_journal, sources)
     if problem := journal_problem(journal):
         raise InvalidArgument(f"the journal of flows, {journal.name!r}, {problem}")
     return journal
@@ -174,13 +199,23 @@ def journal_problem(journal: QueueSummary) -> str | None:
 
 
 async def _provide(
-    client: BaseClient[Any], application: ApplicationInfo, name: str, options: dict[str, Any]
+    client: BaseClient[Any],
+    application: ApplicationInfo,
+    name: str,
+    new_log: NewLog,
+    sources: Collection[str],
 ) -> QueueSummary:
-    queue = application.prefix + name
+    prefix = application.prefix
+    queue = prefix + name
+
+    def options(*, has_encrypted_sibling: bool) -> dict[str, Any]:
+        return new_log(has_encrypted_sibling=has_encrypted_sibling or application.is_encrypted)
+
     try:
-        return await provide_queue(client, queue, options)
+        return await provide_log(client, prefix, name, options, sources)
     except AccessDenied as error:
-        command = create_command(application.prefix, name, is_encrypted=application.is_encrypted)
+        is_needed = await must_encrypt(client, prefix=prefix, log=name, sources=sources)
+        command = create_command(prefix, name, is_encrypted=is_needed or application.is_encrypted)
         raise AccessDenied(
             f"this user may not use or create {queue!r}; an administrator can grant that, and run "
             f"`{command}`"
@@ -188,7 +223,7 @@ async def _provide(
 
 
 def unencrypted(holder: str, queue: str) -> InvalidArgument:
-    """Return the error for an unencrypted queue of flows or journal that would get encrypted data (rule 2)."""
+    """Return the error for an unencrypted queue of flows or log that would get encrypted data (rule 2)."""
     return InvalidArgument(
         f"{holder!r} was created without encryption, but the queue {queue!r} is encrypted; "
         "`raftq worker --check` says how to replace it, or use another queue_prefix"

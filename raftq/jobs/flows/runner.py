@@ -196,10 +196,16 @@ class FlowRunner:
                     if journal.state.is_aborted:
                         return await self._end_aborted(step, members)
                     await self._work_on(step, members)
+            await self._refuse_exposure()  # Its result goes to the result log.
         except _FlowFailed as death:
             await journal.append(death.record)
             return await self._end_dead()
         return await self._end_succeeded()
+
+    async def _refuse_exposure(self) -> None:
+        """Fail the flow if a plain log would get an encrypted task's data. Raises: _FlowFailed."""
+        if problem := await self._services.targets.exposure.of_flow(self._plan, self._journal.log):
+            raise _FlowFailed(problem)
 
     async def _is_redriven(self) -> bool:
         """Return whether every failed member is under way again, as after a redrive of their queues."""
@@ -232,8 +238,7 @@ class FlowRunner:
 
     async def _work_on(self, step: int, members: range) -> None:
         """Send the step, or else wait for some of it. Raises: _FlowFailed."""
-        if problem := await self._services.targets.exposure.of_flow(self._plan, self._journal.log):
-            raise _FlowFailed(problem)
+        await self._refuse_exposure()
         if self._journal.state.unsent(members):
             await self._send(step, members)
             if not self._journal.state.unsent(members) and (sent := self.members()):
@@ -403,6 +408,7 @@ class FlowRunner:
                 reason=last.reason,
                 error=last.error,
                 returned_by=last.task,
+                is_encrypted=last.is_encrypted,
             )
             if last.state == NO_RECORD:
                 return await self._client.ack([self._lease.message])

@@ -75,6 +75,7 @@ class TypeHint:
                     f"the annotation {annotation!r} cannot be evaluated ({error}); "
                     "import or define its names at the top of its module",
                     SEND_PLAIN,
+                    value_free="an annotation cannot be evaluated",
                 ) from error
         elif isinstance(annotation, ForwardRef):
             # A TypedDict copies the fields of its bases, which may be in other modules.

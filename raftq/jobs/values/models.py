@@ -59,10 +59,7 @@ def model_writer(cls: Any, *, is_exact: bool, omits_defaults: bool) -> Callable[
 
 
 def model_reader(cls: Any, *, is_json: bool) -> Callable[[Any], Any]:
-    """The function that validates this class's models. Without `is_json`, some parts are values already.
-
-    Its `InvalidModel` quotes no values, because the error of a job is stored in the clear.
-    """
+    """The function that validates this class's models. Without `is_json`, some parts are values already."""
     from pydantic_core import ValidationError, to_json  # noqa: PLC0415 - it comes with the model.
 
     options = {"by_name": True} if reads_field_names(cls) else {}

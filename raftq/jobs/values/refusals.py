@@ -29,16 +29,21 @@ UNDESCRIBED: Final = (
 
 
 class Misfit(TypeError, ValueError):
-    """A value, its JSON and its annotation do not match. `advice` tells the sender what to do."""
+    """A value, its JSON and its annotation do not match. `advice` tells the sender what to do.
 
-    def __init__(self, problem: str, advice: str = ANNOTATE) -> None:
+    `problem` may quote values. An encrypted task's error has only `value_free` in its place.
+    """
+
+    def __init__(self, problem: str, advice: str = ANNOTATE, *, value_free: str = "") -> None:
         super().__init__(problem)
         self.advice = advice
+        self.value_free = value_free
 
 
 def unsupported(cls: type) -> Misfit:
     advice = LOAD_IN_TASK if is_secret(cls) else CONVERT
-    return Misfit(f"JSON cannot hold a value of the type {cls.__name__}", advice)
+    problem = f"JSON cannot hold a value of the type {cls.__name__}"
+    return Misfit(problem, advice, value_free=problem)
 
 
 def is_secret(cls: type) -> bool:

@@ -1,0 +1,249 @@
+"""Whoever creates an application's auxiliary logs, none gets the data of an encrypted task in the clear."""
+
+import re
+import shlex
+from contextlib import ExitStack, closing, suppress
+from types import SimpleNamespace
+
+import pytest
+from jobs_world import working
+from support.waiting import until
+from typer.testing import CliRunner
+
+from raftq.cli.main import app as command_line
+from raftq.embedded import Node
+from raftq.errors import AccessDenied, InvalidArgument
+from raftq.jobs import JobFailed, Jobs, current
+from raftq.jobs.flows.exposure import ExposureCheck
+
+pytestmark = pytest.mark.cluster
+
+PASSWORD = "a-long-password"
+KEYS = {"shop.cards": bytes(range(32))}
+ARGUMENT, RESULT = "card-4111", "receipt-5500"
+
+
+class Shop:
+    """An application with an encrypted queue and a plain one, on a secured node."""
+
+    def __init__(self, data, stack):
+        self.data, self.stack = data, stack
+        self.node = stack.enter_context(Node(data=data, admin_password=PASSWORD))
+        self.admin = stack.enter_context(self.node.client())
+        self.admin.create_user("web", password=PASSWORD)
+        self.admin.grant("web", ["send"], queues="shop.raftq-flows")
+        self.charged = []
+
+    def url_of(self, user):
+        return self.node.url.replace("://", f"://{user}:{PASSWORD}@")
+
+    def process(self, *, keys=None, user="admin", keeps_receipts=False, prefix="shop."):
+        jobs = Jobs(self.url_of(user), queue_prefix=prefix, encryption_keys=keys or {})
+        self.stack.enter_context(closing(jobs))
+
+        @jobs.task(name="charge", queue="cards", keep_result=keeps_receipts)
+        def charge(card):
+            self.charged.append(card)
+            return RESULT
+
+        @jobs.task(name="mail", queue="mail")
+        def mail(action="send"):
+            if action == "report":
+                current().report(1)
+            return {"send": "sent", "report": "reported"}[action]
+
+        count = jobs.task(name="count", queue="mail", keep_result=True)(lambda: 7)
+        return SimpleNamespace(jobs=jobs, charge=charge, mail=mail, count=count)
+
+    def encryption(self):
+        return {
+            queue.name.removeprefix("shop.raftq-"): bool(queue.config.get("encrypted"))
+            for queue in self.admin.list_queues()
+            if queue.name.startswith("shop.raftq-")
+        }
+
+    def has_on_disk(self, text):
+        for path in self.data.rglob("*"):
+            with suppress(FileNotFoundError, IsADirectoryError):
+                if text.encode() in path.read_bytes():
+                    return True
+        return False
+
+    def begin_plain(self):
+        """Create plain logs for flows, and only then the encrypted queue."""
+        keyless = self.process()
+        flow = flow_of(keyless, keyless.mail)
+        keyless.jobs.worker("mail", burst=True).run()
+        assert flow.result(60) == "sent"
+        self.admin.create_queue("shop.cards", encrypted=True, dedup_window="1d", priorities=10)
+
+
+@pytest.fixture
+def shop(tmp_path):
+    with ExitStack() as stack:
+        yield Shop(tmp_path, stack)
+
+
+def flow_of(process, task, *args):
+    with process.jobs.flow() as flow:
+        flow.add(task, *args)
+    return flow.job
+
+
+@pytest.mark.parametrize("has_plain_results", [False, True])
+def test_a_process_without_the_key_cannot_make_the_plans_plain(shop, has_plain_results):
+    keyless, web = shop.process(), shop.process(user="web")
+    shop.process(keys=KEYS).charge.enqueue(ARGUMENT)
+    if has_plain_results:
+        keyless.count.enqueue()
+    for process, task in (keyless, keyless.mail), (web, web.charge):
+        with pytest.raises(AccessDenied, match="give the client its key"):
+            flow_of(process, task, ARGUMENT)
+    assert shop.encryption() == {"flows": True, "journal": True, "results": not has_plain_results}
+    assert not shop.has_on_disk(ARGUMENT)
+
+
+def test_each_new_log_follows_an_encrypted_one(shop):
+    shop.admin.create_queue("shop.raftq-schedules", encrypted=True)
+    keyless = shop.process()
+    keyless.count.enqueue()
+    plain = Jobs(shop.url_of("admin"), queue_prefix="shop.", encryption_keys={})
+
+    @plain.task(name="fail", queue="other")
+    def fail():
+        current().report(1)
+        raise KeyError
+
+    fail.enqueue()
+    with closing(plain), working(plain):
+        until(lambda: {"progress", "failures"} <= shop.encryption().keys())
+    assert shop.encryption() == dict.fromkeys(
+        ["schedules", "results", "progress", "failures"], True
+    )
+
+
+def test_a_sender_without_the_key_creates_the_result_log_that_the_encrypted_tasks_need(shop):
+    full = shop.process(keys=KEYS, keeps_receipts=True)
+    shop.admin.create_queue("shop.cards", encrypted=True, priorities=10)
+    counted = shop.process(keeps_receipts=True).count.enqueue()
+    charged = full.charge.enqueue(ARGUMENT)
+    full.jobs.worker(burst=True).run()
+    assert (full.jobs.get(counted.id).result(60), charged.result(60)) == (7, RESULT)
+    assert not shop.has_on_disk(RESULT)
+    assert not shop.admin.get_queue("shop.mail").config.get("encrypted")
+
+
+def test_plain_tasks_need_no_key_while_no_encrypted_task_uses_a_log(shop):
+    shop.process(keys=KEYS).charge.enqueue(ARGUMENT)
+    keyless = shop.process()
+    counted, reported = keyless.count.enqueue(), keyless.mail.enqueue("report")
+    keyless.jobs.worker("mail", burst=True).run()
+    assert (counted.result(60), reported.progress().done) == (7, 1)
+
+
+@pytest.mark.parametrize("prefix", ["", "sh"])
+def test_another_application_s_encryption_counts_for_nothing(shop, prefix):
+    shop.process(keys=KEYS, keeps_receipts=True).charge.enqueue(ARGUMENT)
+    shop.admin.create_queue("audit", encrypted=True)
+    other = shop.process(prefix=prefix)
+    flow = flow_of(other, other.mail)
+    other.jobs.worker(burst=True).run()
+    assert flow.result(60) == "sent"
+
+
+def test_a_plain_result_log_serves_only_the_plain_flows_of_encrypted_plans(shop):
+    shop.process().count.enqueue()
+    full = shop.process(keys=KEYS)
+    flow = flow_of(full, full.mail)
+    with pytest.raises(InvalidArgument, match="raftq-results' was created without encryption"):
+        flow_of(full, full.charge, ARGUMENT)
+    web = shop.process(user="web", keys={"shop.raftq-flows": KEYS["shop.cards"]})
+    refused = flow_of(web, web.charge, ARGUMENT)
+    full.jobs.worker(burst=True).run()
+    assert flow.result(60) == "sent"
+    assert "raftq-results' was created without encryption" in refused.status().error
+    assert not shop.has_on_disk(ARGUMENT)
+
+
+def test_a_sender_with_any_grant_on_the_encrypted_queue_stores_no_plain_plan(shop):
+    shop.begin_plain()
+    shop.admin.grant("web", ["receive"], queues="shop.cards")
+    web = shop.process(user="web")
+    with pytest.raises(InvalidArgument, match="without encryption"):
+        flow_of(web, web.charge, ARGUMENT)
+    assert not shop.has_on_disk(ARGUMENT)
+
+
+@pytest.mark.parametrize("place", ["add", "then", "on_failure"])
+def test_a_worker_refuses_an_encrypted_member_of_a_plain_plan(shop, place):
+    shop.begin_plain()
+    web, full = shop.process(user="web"), shop.process(keys=KEYS)
+    with web.jobs.flow() as flow:
+        flow.add(web.mail)
+        getattr(flow, place)(web.charge, ARGUMENT)
+    plain = flow_of(web, web.mail)
+    full.jobs.worker(burst=True).run()
+    with pytest.raises(JobFailed, match="raftq-flows' was created without encryption"):
+        full.jobs.get(flow.job.id).result(60)
+    assert full.jobs.get(plain.id).result(60) == "sent"
+    assert shop.charged == []
+
+
+def test_the_result_of_a_member_that_is_already_sent_stays_out_of_a_plain_journal(
+    shop, monkeypatch
+):
+    shop.begin_plain()
+    shop.admin.delete_queue("shop.raftq-results", force=True)
+    web, full = shop.process(user="web"), shop.process(keys=KEYS)
+    flow = flow_of(web, web.charge, ARGUMENT)
+
+    async def unchecked(*_):
+        return None
+
+    with monkeypatch.context() as older_worker:
+        older_worker.setattr(ExposureCheck, "of_calls", unchecked)
+        with working(full.jobs, "mail"):
+            until(lambda: shop.admin.describe_queue("shop.cards").depth)
+    for _ in range(2):  # The second worker also looks at the dead flow.
+        full.jobs.worker(burst=True).run()
+    assert (shop.charged, flow.status().state) == ([ARGUMENT], "dead")
+    assert not shop.has_on_disk(RESULT)
+
+
+def test_encrypted_flows_work_once_the_remedies_of_the_check_are_followed(shop):
+    shop.begin_plain()
+    shop.admin.create_queue("shop.raftq-progress", index_keys=True, keep_last=1)
+    full = shop.process(keys=KEYS)
+    findings = [each for each in full.jobs.check().findings if each.name == "encryption"]
+    assert {each.queue.removeprefix("shop.raftq-"): each.kind for each in findings} == {
+        "results": "problem",
+        "journal": "problem",
+        "flows": "problem",
+        "progress": "note",
+    }
+    for finding in findings:
+        for command in re.findall("`raftq ([^`]*)`", finding.remedy):
+            arguments = [*shlex.split(command), "--url", shop.url_of("admin")]
+            done = CliRunner().invoke(command_line, arguments)
+            assert done.exit_code == 0, done.output
+    assert full.jobs.check().problems == []
+    flow = flow_of(full, full.charge, ARGUMENT)
+    full.jobs.worker(burst=True).run()
+    assert flow.result(60) == RESULT
+    assert all(shop.encryption().values())
+    assert not shop.has_on_disk(ARGUMENT)
+    assert not shop.has_on_disk(RESULT)
+
+
+def test_a_result_log_that_is_replaced_by_a_plain_one_gets_nothing(shop, caplog):
+    shop.admin.create_queue("shop.cards", encrypted=True, priorities=10)
+    full = shop.process(keys={"*": bytes(32)}, keeps_receipts=True)
+    with working(full.jobs, "cards"):
+        assert full.charge.enqueue(ARGUMENT).result(60) == RESULT
+        shop.admin.delete_queue("shop.raftq-results", force=True)
+        shop.admin.create_queue("shop.raftq-results", index_keys=True)
+        job = full.charge.enqueue(ARGUMENT)
+        until(lambda: "wait until their results are stored" in caplog.text)
+        assert not shop.has_on_disk(RESULT)
+        shop.admin.delete_queue("shop.raftq-results", force=True)
+        assert job.result(60) == RESULT
