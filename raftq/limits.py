@@ -322,6 +322,17 @@ RETENTION_MICROS_MAX = 10 * 365 * 24 * 3_600 * SECOND
 AUDIT_BYTES_PER_PARTITION = 1024 * MIB
 """Bytes of settled messages that a partition keeps for audits, unless `--audit-retention-bytes` is set."""
 
+# --- Tasks -------------------------------------------------------------------------------------
+
+MAX_NESTING = 200
+"""Levels of lists and dicts in the JSON of a task's argument or result. Workers also run deeper stored calls."""
+MAX_SHOWN_NESTING = 500
+"""Levels of a stored value that the tools print. A deeper one is replaced by a note."""
+MAX_DECODED_VALUES = 20_000
+"""Values in a field of a call or result that lists and the dashboard decode. They show the start of a larger one."""
+MAX_SHOWN_NAME = 1_000
+"""Characters of a task's name that the tools keep."""
+
 # --- Nodes and users ---------------------------------------------------------------------------
 
 MAX_NODE_NAME = 64

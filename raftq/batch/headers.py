@@ -38,10 +38,16 @@ def encode_headers(headers: Headers | None) -> bytes:
     """
     if not headers:
         return b""
+    least_bytes = 0
     for name, value in headers.items():
         if type(name) is not str or type(value) not in _VALUE_TYPES:
             raise InvalidArgument(
                 f"headers map str to str, bytes, int, bool or None; {name!r} has {value!r}"
+            )
+        least_bytes += len(name) + (len(value) if isinstance(value, (str, bytes)) else 0)
+        if least_bytes > MAX_HEADERS_BYTES:  # Encoding would copy them first.
+            raise InvalidArgument(
+                f"the headers of a message may take {MAX_HEADERS_BYTES} bytes, these take more"
             )
         if type(value) is int and not -1 << _INT_BITS <= value < 1 << _INT_BITS:
             raise InvalidArgument(f"header {name!r} is an integer of more than {_INT_BITS} bits")

@@ -6,6 +6,8 @@ application's code.
 
 Formats and names
     format       encodes a call as a message body, and maps its priority to the queue's
+    value_limits refuses arguments and results that are too large or too deep
+    decoding     decodes what applications write, within bounds
     reading      reads any message as a job, if it is one
     ids          the id of a job
     names        parses the ids and positions by which users name a message

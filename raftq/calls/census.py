@@ -37,7 +37,7 @@ _FINISHED_FOREIGN_MAX: Final = 500
 This is lower than `FOREIGN_MAX`, the same limit for unfinished ones, because every queue in use has some."""
 _REQUESTS_MAX: Final = 8
 _WALKS_MAX: Final = 12
-"""This bounds memory: each walk keeps the messages of its last read while it waits to send a request."""
+"""This bounds memory: each walk keeps the batches of its last read while it waits to send a request."""
 _VARYING: Final = re.compile(r"\b[0-9a-f-]{8,}\b|\d+")
 """Errors that differ only in ids and numbers count as one."""
 
@@ -194,8 +194,9 @@ class JobCensus:
                     queue.examined[leg.tried] += found.examined + found.unreadable
                     queue.unreadable += found.unreadable
                     queue.has_jobs |= bool(found.jobs)
-                    for job in found.jobs:
-                        self._add(job)
+                    found.jobs.reverse()
+                    while found.jobs:  # Free the messages before waiting to send the next request.
+                        self._add(found.jobs.pop())
 
     def _add(self, job: SeenJob) -> TaskCount:
         key = job.place.queue, job.call.task

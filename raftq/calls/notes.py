@@ -5,30 +5,39 @@ The logs have no index of keys, which would raise their Raft groups' feature lev
 So readers scan the newest messages.
 """
 
+import sys
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
+from raftq.calls.decoding import decode_record
 from raftq.calls.job_logs import call_digest
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
 from raftq.client.message_walk import MessageStateRange, MessageWalker
 from raftq.client.ports import SECOND_US
 from raftq.errors import AccessDenied
+from raftq.limits import MIB
 
 HEARTBEAT_SECONDS: Final = 60.0
 """A worker repeats the note of its schedules this often."""
 
 _SCHEDULE_NOTES_MAX: Final = 2_000
+_SCHEDULE_NOTES_BYTES_MAX: Final = 4 * MIB
+"""Twice what workers let their log retain. Beyond it, the oldest notes are left out."""
+_NOTE_VALUES_MAX: Final = 200_000
 _FAILURE_MESSAGES_MAX: Final = 50_000
+
+_Seconds = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
+"""Any finite number."""
 
 
 class TickNote(msgspec.Struct, frozen=True, kw_only=True):
     """One firing of a schedule, called a tick. `has_succeeded` outlasts the queue's own record of the job."""
 
-    due_at: float
+    due_at: _Seconds
     job_id: str
     has_succeeded: bool = False
 
@@ -40,7 +49,7 @@ class ScheduleNote(msgspec.Struct, kw_only=True, omit_defaults=True):
     queue: str
     task: str
     cron: str | None = None
-    every: float | None = None
+    every: _Seconds | None = None
     timezone: str | int | None = None
     last_tick: TickNote | None = None
 
@@ -49,7 +58,7 @@ class WorkerNote(msgspec.Struct, kw_only=True):
     """All the schedules of one worker. It consumes `queues`, or sends ticks to them."""
 
     worker: str
-    uptime_seconds: float
+    uptime_seconds: _Seconds
     queues: list[str]
     schedules: list[ScheduleNote]
     has_stopped: bool = False
@@ -82,12 +91,20 @@ def error_type(error: str) -> str:
 
 async def read_worker_notes(client: BaseClient[Any], log: str) -> list[StoredNote]:
     """Return the newest note of each recent worker. Raises: RaftqError."""
-    newest = {}
+    newest: dict[str, StoredNote] = {}
+    sizes: dict[str, int] = {}  # In the order of writing.
+    total_bytes = 0
     async for message in _newest_messages(client, log, _SCHEDULE_NOTES_MAX):
-        with suppress(ValueError, RecursionError):  # Another program has written it.
-            note = msgspec.json.decode(message.body, type=WorkerNote)
+        with suppress(ValueError):  # Another program has written it.
+            note = decode_record(message.body, WorkerNote, max_values=_NOTE_VALUES_MAX)
             written_at = message.source.log_time_us(message.offset) / SECOND_US
             newest[note.worker] = StoredNote(note, written_at)
+            total_bytes += len(message.body) - sizes.pop(note.worker, 0)
+            sizes[note.worker] = len(message.body)
+        while total_bytes > _SCHEDULE_NOTES_BYTES_MAX:
+            oldest = next(iter(sizes))
+            total_bytes -= sizes.pop(oldest)
+            del newest[oldest]
     return list(newest.values())
 
 
@@ -111,8 +128,8 @@ async def read_failure(
     wanted = call_digest(job_id)
     async for message in _newest_messages(client, log, _FAILURE_MESSAGES_MAX, since=since):
         if wanted.encode() in message.body:
-            with suppress(ValueError, RecursionError):
-                notes = msgspec.json.decode(message.body, type=list[FailureNote])
+            with suppress(ValueError):
+                notes = decode_record(message.body, list[FailureNote], max_values=_NOTE_VALUES_MAX)
                 found = next((each for each in reversed(notes) if each.job_digest == wanted), found)
     return found
 

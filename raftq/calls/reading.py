@@ -7,17 +7,20 @@ Celery message, only the task's name is read.
 import json
 import re
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
+from raftq.calls.decoding import abridged, decode_record, values_in
 from raftq.calls.format import Call, MalformedTask, decode
 from raftq.endings import DELIVERY_LIMIT, REJECTED
+from raftq.limits import MAX_DECODED_VALUES, MAX_SHOWN_NAME
 
 ATTEMPTS_SPENT: Final = "attempts spent"
 
 _FIRST_FIELD: Final = re.compile(rb'\s*\{\s*"task"\s*:\s*("(?:[^"\\]|\\.)*")')
 _SEARCHED_BYTES: Final = 1_024
+_STEP_LIMIT: Final = 2**31
 
 
 class _CeleryHeaders(msgspec.Struct):
@@ -35,13 +38,30 @@ _CELERY_HEAD: Final = msgspec.json.Decoder(_CeleryHead)
 
 
 def call_in(body: bytes) -> Call | None:
-    """Return the call that a worker would find in a decrypted body, if any."""
+    """Return the call that a worker would find in a decrypted body, if any, within the tools' bounds.
+
+    Very many arguments are abridged, a very long name is cut, and an impossible step of a flow is left out.
+    """
     if b'"task"' not in body:
         return None
     try:
-        return decode(body)
-    except MalformedTask:
+        call = decode(abridged(body, Call))
+    except ValueError:
         return None
+    if len(call.task) > MAX_SHOWN_NAME:
+        call = msgspec.structs.replace(call, task=f"{call.task[:MAX_SHOWN_NAME]}...")
+    if call.flow is not None and not 0 <= call.flow["step"] < _STEP_LIMIT:
+        call = msgspec.structs.replace(call, flow=None)
+    return call
+
+
+def with_all_arguments(call: Call, body: bytes) -> Call:
+    """Undo the abridging of `call_in`, for a command that prints one call at a time."""
+    if values_in(body) > MAX_DECODED_VALUES:
+        with suppress(MalformedTask):
+            whole = decode(body)
+            return msgspec.structs.replace(call, args=whole.args, kwargs=whole.kwargs)
+    return call
 
 
 def task_name(body: bytes) -> str | None:
@@ -85,8 +105,8 @@ def _celery_task_name(head: bytes) -> str | None:
     with suppress(ValueError, RecursionError):
         return _CELERY_HEAD.decode(head).headers.task
     # Only the slower `json` reads NaN and lone surrogates.
-    with suppress(ValueError, RecursionError, LookupError, TypeError):
-        fields = json.loads(head)
+    with suppress(ValueError, LookupError):
+        fields = decode_record(head, dict[str, Any], max_values=MAX_DECODED_VALUES)
         if "delivery_info" in fields:
             return msgspec.convert(fields["headers"], _CeleryHeaders).task
     return None

@@ -5,18 +5,22 @@ acknowledged one has "succeeded". The module also formats a call's arguments.
 """
 
 import json
+import sys
 from typing import Final, NamedTuple
 
+from raftq.calls.decoding import TOO_LARGE, decoded_bytes
 from raftq.calls.format import Call, call_id_at
 from raftq.calls.ids import JobId
 from raftq.calls.log_names import is_application_log
 from raftq.calls.reading import call_in, cause_of_death
+from raftq.calls.value_limits import NestedTooDeeply, check_values
 from raftq.client.message import BaseMessage
 from raftq.client.message_walk import MessageStateRange, WalkedMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION, Attempt, DeadLetter
 from raftq.endings import CANCELLED, FORMER_DEAD_LETTERS
 from raftq.failures import UNKNOWN_TASK, failures_before_death, is_failure, is_given_up
+from raftq.limits import MAX_QUEUE_NAME, MAX_REASON_BYTES, MAX_SHOWN_NESTING
 from raftq.reserved_names import DEAD_HEADER_PREFIX
 
 STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
@@ -70,6 +74,11 @@ class SeenJob(NamedTuple):
         """The dead-letter queue that has the job's message, or None if it is in its own queue."""
         holder = self.held.message.queue
         return None if holder == self.place.queue else holder
+
+    @property
+    def kept_bytes(self) -> int:
+        """About the memory that it takes in a list, once its message is detached from its batch."""
+        return decoded_bytes(self.held.message.body)
 
     @property
     def is_gone(self) -> bool:
@@ -147,7 +156,7 @@ def origin_of(message: BaseMessage) -> MessageLocation | None:
     if not (headers := message.headers):
         return None
     match [headers.get(DEAD_HEADER_PREFIX + name) for name in MessageLocation._fields]:
-        case [str(queue), int(partition), int(offset)]:
+        case [str(queue), int(partition), int(offset)] if len(queue) <= MAX_QUEUE_NAME:
             return MessageLocation(queue, partition, offset)
     return None
 
@@ -169,8 +178,8 @@ def forwarded(call: Call, held: WalkedMessage, origin: MessageLocation) -> SeenJ
         state="dead",
         delivery_count=deliveries,
         failures=deliveries,
-        reason=str(headers.get(DEAD_HEADER_PREFIX + "reason", "")),
-        error=str(headers.get(DEAD_HEADER_PREFIX + "error", "")),
+        reason=str(headers.get(DEAD_HEADER_PREFIX + "reason", ""))[:MAX_REASON_BYTES],
+        error=str(headers.get(DEAD_HEADER_PREFIX + "error", ""))[:MAX_REASON_BYTES],
     )
     return SeenJob(call, held, origin, detail)
 
@@ -191,10 +200,16 @@ def cause_of_letter(letter: DeadLetter) -> str:
 
 def value_text(value: object) -> str:
     """Return a value as JSON that keeps non-ASCII characters. It still needs escaping for a page or terminal."""
+    return json.dumps(value, ensure_ascii=False) if is_printable(value) else TOO_LARGE
+
+
+def is_printable(value: object) -> bool:
+    """Return whether a decoded value is flat enough for code that recurses through it."""
     try:
-        return json.dumps(value, ensure_ascii=False)
-    except (ValueError, RecursionError):
-        return "(too large to show)"
+        check_values([value], max_bytes=sys.maxsize, max_nesting=MAX_SHOWN_NESTING)
+    except NestedTooDeeply:
+        return False
+    return True
 
 
 def argument_names(call: Call) -> list[str]:

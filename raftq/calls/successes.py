@@ -8,20 +8,28 @@ Rules:
 """
 
 import math
+from bisect import bisect_left
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Final
 
+from raftq.calls.decoding import decoded_bytes
 from raftq.calls.reading import call_in
 from raftq.calls.scan import JobScan
 from raftq.calls.seen import SeenJob
 from raftq.client.browse import PAGE_BYTES
+from raftq.client.message import detach
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.client.ports import SECOND_US
+from raftq.limits import KIB
 
 _FIRST_STEP_MESSAGES: Final = 100
 _STEP_MESSAGES_MAX: Final = 2_000
+_STEP_BYTES_MAX: Final = 2 * PAGE_BYTES
+_SHARED_BATCH_BYTES_MAX: Final = 64 * KIB
+"""A message may keep a batch of this size during a step, because detaching each is slow."""
 
 
 @dataclass(slots=True)
@@ -106,15 +114,23 @@ class SuccessSearch:
         rows = _last(await messages.finished(unread.partition, window), unread.step)
         count = sum(row.stop - row.start for row in rows)
         wanted: list[WalkedMessage] = []
-        body_bytes = 0
+        body_bytes = unreadable = 0
         oldest_at = unread.newest_at
         async for step in messages.read(unread.partition, rows):
-            self.unreadable += step.unreadable
-            body_bytes += sum(len(held.message.body) for held in step.found)
-            wanted += filter(self._is_wanted, step.found)
+            unreadable += step.unreadable
+            body_bytes += sum(decoded_bytes(held.message.body) for held in step.found)
+            if body_bytes > _STEP_BYTES_MAX and count > 1:
+                # They are far larger than those before. The next step reads fewer of them.
+                unread.step = max(min(count // 4, len(wanted)), 1)
+                return []
+            for held in filter(self._is_wanted, step.found):
+                if len(held.message.source.batch.data) > _SHARED_BATCH_BYTES_MAX:
+                    detach(held.message)
+                wanted.append(held)
             if step.found:
                 first = step.found[0].message
                 oldest_at = min(oldest_at, first.source.log_time_us(first.offset) / SECOND_US)
+        self.unreadable += unreadable
         jobs = [await self._scan.job_in(held) for held in await messages.with_states(wanted)]
         stop = rows[0].start if count == unread.step else window.start
         self.examined += count
@@ -160,12 +176,17 @@ class SuccessList:
     search: SuccessSearch
     limit: int | None
     jobs: list[SeenJob] = field(default_factory=list)
+    max_bytes: float = math.inf
+    """A list with a limit is also full once its jobs take this much memory."""
     _left_out: dict[int, int] = field(default_factory=dict)
     """By partition, the offset after the newest success that exceeded the limit."""
 
     @property
     def is_full(self) -> bool:
-        return len(self.jobs) == self.limit
+        if self.limit is None:
+            return False
+        size = sum(job.kept_bytes for job in self.jobs)
+        return size >= self.max_bytes or len(self.jobs) == self.limit
 
     @property
     def next_ends(self) -> dict[int, int] | None:
@@ -201,6 +222,8 @@ class SuccessList:
 
     def _keep_newest(self, limit: int) -> None:
         self.jobs.sort(key=newest_first)
+        sizes = list(accumulate(job.kept_bytes for job in self.jobs[:limit]))
+        limit = min(limit, bisect_left(sizes, self.max_bytes) + 1)
         for job in self.jobs[limit:]:
             _, partition, offset = job.place
             self._left_out[partition] = max(self._left_out.get(partition, 0), offset + 1)

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from raftq.client.client import AsyncClient
 from raftq.client.compat import older_nodes
-from raftq.client.message import BaseMessage
+from raftq.client.message import BaseMessage, detach
 from raftq.client.message_walk import (
     MessageStateRange,
     MessageWalker,
@@ -126,6 +126,7 @@ class MessageBrowser:
                     if page.is_full(limit):
                         page.next = position
                         break
+                    detach(peeked.message)
                     page.found.append(peeked)
                 page.examined += 1
                 page.unreadable += bool(peeked.problem)

@@ -33,6 +33,9 @@ from raftq.text.parsing import Duration
 from raftq.wire.reading import BatchFields, fields_of
 from raftq.wire.requests import Delivered, SettleItem
 
+_SHARED_BYTES_MAX = 4_096
+"""A message keeps its batch if the rest of that is no larger."""
+
 
 class DeliveryReceipt(NamedTuple):
     """Identifies one message of one delivery; `StaleReceipt.failed` lists these."""
@@ -481,3 +484,16 @@ def _open(
 def messages_of(source: BatchSource, kind: type[AnyMessage]) -> list[AnyMessage]:
     """Build all the messages of a source."""
     return list(map(kind, source.bodies(), range(source.start, source.stop), repeat(source)))
+
+
+def detach(message: BaseMessage) -> None:
+    """Give a message that was read a batch of its own, so that keeping it does not keep a far larger one."""
+    source, offset = message.source, message.offset
+    if len(source.batch.data) <= len(message.body) + _SHARED_BYTES_MAX:
+        return
+    position = offset - source.base_offset
+    data = source.batch.cut(position, position + 1)
+    stored = (source.partition, offset, source.log_time, data)
+    message.source = BatchSource(
+        source.target, source.settler, Batch(data), stored, 0, 0, offset, Offset(offset + 1)
+    )

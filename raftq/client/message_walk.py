@@ -20,6 +20,7 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple, Self
 
 from raftq.batch import Batch, read_header
+from raftq.batch.format import unpacked_bytes
 from raftq.batch.returned import addressee_of
 from raftq.client.client import BaseClient
 from raftq.client.compat import older_nodes
@@ -35,12 +36,16 @@ from raftq.client.results import DEFAULT_SUBSCRIPTION, Attempt
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, QueueNotFound, UnsupportedVersion
 from raftq.ids import Micros, Offset, Partition
-from raftq.limits import KIB
+from raftq.limits import KIB, MIB
 from raftq.task_groups import together
 from raftq.wire import operations as ops
 from raftq.wire.reading import StoredBatch
 
 _READ_BYTES: Final = 256 * KIB
+_STEP_BYTES: Final = 2 * MIB
+"""A step takes no further batch once it has this size uncompressed. A small response can hold gigabytes."""
+_STEP_OFFSETS: Final = 10_000
+"""A step ends after about this many, because a decoded message takes far more memory than an empty one in a batch."""
 _PAGE_LETTERS: Final = 500
 _DETAILS_AT_ONCE: Final = 16
 _NEARBY_OFFSETS: Final = 100
@@ -277,14 +282,7 @@ class MessageWalker:
     async def read(self, partition: int, rows: list[MessageStateRange]) -> AsyncGenerator[WalkStep]:
         """Yield those of these messages that the log still has, or that are dead letters, by offset."""
         async for step in self.read_lazily(partition, rows):
-            found: list[WalkedMessage] = []
-            unreadable = 0
-            for each in step.messages:
-                if isinstance(each, UnreadableMessages):
-                    unreadable += each.messages
-                else:
-                    found.append(each)
-            yield WalkStep(found, step.stop, unreadable)
+            yield _collected(step)
 
     async def read_lazily(
         self, partition: int, rows: list[MessageStateRange]
@@ -325,11 +323,18 @@ class MessageWalker:
         absent = AbsentOffsets.of_reply(reply, NO_OFFSETS)
         parts: deque[_BatchPart] = deque()
         stop = max(first.start, reply.first_offset)
+        unpacked = 0
         for stored in reply.batches:
-            stop = stored.base_offset + read_header(stored.data).count
+            start = max(stop, stored.base_offset)
+            batch_stop = stored.base_offset + read_header(stored.data).count
+            stop = min(batch_stop, start + _STEP_OFFSETS)
             _take_below(pending, stored.base_offset)
             rows = _without(absent, _take_below(pending, stop))
             parts.extend(_BatchPart(stored, row) for row in rows)
+            unpacked += _size_when_read(stored)
+            is_full = unpacked >= _STEP_BYTES or stop >= first.start + _STEP_OFFSETS
+            if stop < batch_stop or is_full:
+                break
         stop = absent.offsets().first_from(stop)
         if stop <= first.start:  # The log has nothing of this row.
             stop = first.stop
@@ -364,13 +369,15 @@ class MessageWalker:
         )
         reply = await self._router.call(request.without_nulls(), self._seconds)
         parts = []
+        unpacked = 0
         for letter in reply["letters"]:
             offset, data = letter["offset"], letter["batch"]
-            if offset < dead.stop:
+            if offset < dead.stop and unpacked < _STEP_BYTES:
                 # The reply lacks the time at which the message was stored. The sender's is the closest.
                 stored_at = Micros(max(min(read_header(data).base_time, letter["died_at"]), 0))
                 base_offset = Offset(offset - letter["position"])
                 stored = StoredBatch(partition, base_offset, stored_at, data)
+                unpacked += _size_when_read(stored)
                 parts.append(_BatchPart(stored, dead._replace(start=offset, stop=offset + 1)))
         return parts
 
@@ -490,6 +497,23 @@ class MessageWalker:
                 for row, status in zip(rows, statuses, strict=True)
             ]
         return rows
+
+
+def _size_when_read(stored: StoredBatch) -> int:
+    with suppress(ProtocolError):  # It is then reported as unreadable.
+        return unpacked_bytes(stored.data)
+    return len(stored.data)
+
+
+def _collected(step: LazyWalkStep) -> WalkStep:
+    found: list[WalkedMessage] = []
+    unreadable = 0
+    for each in step.messages:
+        if isinstance(each, UnreadableMessages):
+            unreadable += each.messages
+        else:
+            found.append(each)
+    return WalkStep(found, step.stop, unreadable)
 
 
 def _is_tried(detail: MessageStateRange) -> bool:

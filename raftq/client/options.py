@@ -192,6 +192,8 @@ def shown(value: object) -> str:
     """Return a short repr of an invalid value, for an error message. Python refuses to print huge integers."""
     if isinstance(value, int) and abs(value) >> 64:
         return "a number of more than 64 bits"
+    if type(value) is str or type(value) is bytes:
+        value = value[:100]  # The whole text could take seconds to escape.
     return f"{value!r:.100}"
 
 

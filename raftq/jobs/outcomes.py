@@ -24,10 +24,11 @@ import msgspec
 
 from raftq.calls.ids import not_found
 from raftq.calls.reading import ATTEMPTS_SPENT
+from raftq.calls.value_limits import NestedTooDeeply, check_values
 from raftq.client.administration.message_status import UNFINISHED as UNFINISHED  # noqa: PLC0414
 from raftq.client.results import MessageStatus
 from raftq.endings import CANCELLED, DELIVERY_LIMIT
-from raftq.errors import JobFailed, JobNotFound, RaftqError
+from raftq.errors import JobFailed, JobNotFound, MessageTooLarge, RaftqError
 from raftq.failures import without_given_up
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.results import may_name_class, read_result, write_result
@@ -81,11 +82,16 @@ class JobOutcome(msgspec.Struct, kw_only=True):
 
     def encode_with(self, value: object, returns: TypeHint) -> bytes:
         """Return the record with the task's return value, or with an error if the value cannot be stored."""
+        try:
+            check_values([value])
+        except (NestedTooDeeply, MessageTooLarge) as error:
+            return self._without_value(error).encode()
         if not may_name_class(returns):
             with suppress(Exception):  # A plain result is not searched for typed values.
                 return msgspec.structs.replace(self, value=value).encode()
         try:
             data, shape, misfit = write_result(value, returns)
+            check_values([data])
             if misfit is not None:
                 log.warning(
                     "the result of the job %s of %s is stored as plain JSON; correct the task's "

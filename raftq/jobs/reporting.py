@@ -13,8 +13,9 @@ from numbers import Integral, Real
 from typing import Any, Final
 
 from raftq.calls.progress import Progress
+from raftq.calls.value_limits import NestedTooDeeply, check_values
 from raftq.client.options import shown
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, MessageTooLarge
 from raftq.limits import KIB
 from raftq.worker.control import JobControl, Report
 
@@ -24,6 +25,11 @@ _AMOUNT_LIMIT: Final = 2**63
 _SHORT_TEXT_LENGTH: Final = CURSOR_BYTES_MAX // 16
 """Such a text fits even if JSON escapes every character."""
 
+_TOO_DEEP: Final = f"a cursor has at most {_CURSOR_DEPTH_MAX} levels"
+_TOO_LARGE: Final = (
+    f"a cursor has at most {CURSOR_BYTES_MAX} bytes of JSON; store the data elsewhere and "
+    "report a reference"
+)
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 
 
@@ -96,14 +102,17 @@ def _checked_cursor(cursor: Any) -> Any:
         return cursor
     if kind is str and len(cursor) <= _SHORT_TEXT_LENGTH:
         return cursor
+    try:
+        check_values([cursor], max_bytes=CURSOR_BYTES_MAX, max_nesting=_CURSOR_DEPTH_MAX)
+    except NestedTooDeeply:
+        raise InvalidArgument(_TOO_DEEP) from None
+    except MessageTooLarge:
+        raise InvalidArgument(_TOO_LARGE) from None
     copy = _copy(cursor, 0)
     with suppress(ValueError):  # An integer has too many digits.
         if len(_ENCODER.encode(copy)) <= CURSOR_BYTES_MAX:
             return copy
-    raise InvalidArgument(
-        f"a cursor has at most {CURSOR_BYTES_MAX} bytes of JSON; store the data elsewhere and "
-        "report a reference"
-    )
+    raise InvalidArgument(_TOO_LARGE)
 
 
 def _copy(value: Any, depth: int) -> Any:
@@ -111,7 +120,7 @@ def _copy(value: Any, depth: int) -> Any:
     if value is None or kind in {str, int, bool} or (kind is float and math.isfinite(value)):
         return value
     if depth >= _CURSOR_DEPTH_MAX:
-        raise InvalidArgument(f"a cursor has at most {_CURSOR_DEPTH_MAX} levels")
+        raise InvalidArgument(_TOO_DEEP)
     if kind is list:
         return [_copy(each, depth + 1) for each in value]
     if kind is dict and all(type(key) is str for key in value):

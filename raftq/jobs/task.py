@@ -10,6 +10,7 @@ from uuid import UUID
 from msgspec.structs import replace
 
 from raftq.calls.format import Call, encode, shortest_body, with_arguments_of
+from raftq.calls.value_limits import NestedTooDeeply, check_values
 from raftq.client.options import Moment, duration_us, parse_timestamp_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.encoding import checked_key
@@ -19,6 +20,7 @@ from raftq.jobs.core.task_options import key_bytes
 from raftq.jobs.core.trace_headers import trace_headers
 from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry, check_priority
 from raftq.jobs.job import Job, JobBackend
+from raftq.jobs.values.refusals import FLATTEN
 from raftq.jobs.values.value_free import hiding_values, value_free_text, with_value_free
 from raftq.text.parsing import Duration
 
@@ -157,8 +159,13 @@ class Task(Generic[Arguments, Result]):
         self, args: tuple[Any, ...], kwargs: dict[str, Any], failed: TaskDefinition | None
     ) -> OutgoingCall:
         task, overrides = self._definition, self._overrides
-        # This converts the arguments to JSON.
-        written = task.written(Call(task=task.name, args=list(args), kwargs=kwargs), failed)
+        given = Call(task=task.name, args=list(args), kwargs=kwargs)
+        # A stored job may be beyond the limits, and its failure must still be reported.
+        if failed is None:
+            _check_limits(given)
+        written = task.written(given, failed)  # This converts the arguments to JSON.
+        if failed is None and written is not given:
+            _check_limits(written)
         failure_bytes = 0  # The size of the largest `on_failure` call that can follow.
         if task.on_failure is not None:
             try:
@@ -220,6 +227,16 @@ class AsyncTask(Task[Arguments, Result]):
     ) -> Result:
         result: Result = await self._definition.function(*args, **kwargs)
         return result
+
+
+def _check_limits(call: Call) -> None:
+    """Refuse arguments that no queue, worker or tool is sure to take. Raises: InvalidCall, MessageTooLarge."""
+    try:
+        check_values([*call.args, *call.kwargs.values()])
+    except NestedTooDeeply as error:
+        raise InvalidCall(
+            f"an argument of {call.task} cannot be sent: {error}. {FLATTEN}"
+        ) from None
 
 
 def read_on_failure(given: object, tasks: TaskRegistry) -> OnFailure | None:

@@ -193,17 +193,21 @@ def headers_map(headers: Mapping[str, "HeaderValue"]) -> dict[str, Any]:
 
 
 def iso(seconds: float) -> str:
-    """Format seconds since 1970 as an ISO 8601 timestamp in UTC."""
-    text = datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
+    """Format seconds since 1970 as an ISO 8601 timestamp in UTC, or as a number if no date has them."""
+    try:
+        text = datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
+    except (ValueError, OverflowError, OSError):  # Senders choose their own timestamps.
+        return f"{seconds:g} s since 1970"
     return text.replace("+00:00", "Z")
 
 
 def plain(value: object) -> Any:
     """Convert a value to JSON types. Bytes become hexadecimal digits."""
+    # A comprehension would take a second stack frame for each level of a task's argument.
     if isinstance(value, Mapping):
-        return {str(name): plain(item) for name, item in value.items()}
+        return dict(zip(map(str, value), map(plain, value.values()), strict=True))
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value).hex()
     if isinstance(value, list | tuple):
-        return [plain(item) for item in value]
+        return list(map(plain, value))
     return value

@@ -11,7 +11,7 @@ from raftq.calls.finding import JobFinder
 from raftq.calls.forwarded import DeadLetterOrigin
 from raftq.calls.member_errors import with_member_errors
 from raftq.calls.names import NamedPosition
-from raftq.calls.reading import ATTEMPTS_SPENT, call_in, listed_task
+from raftq.calls.reading import ATTEMPTS_SPENT, call_in, listed_task, with_all_arguments
 from raftq.calls.resolving import find_message
 from raftq.calls.seen import arguments_text, cause_of_letter, job_id_of
 from raftq.cli.framework.connect import with_client
@@ -273,7 +273,7 @@ async def _job_fields(client: AsyncClient, finder: JobFinder, letter: DeadLetter
     call, job_id = call_in(letter.body), job_id_of(letter)
     if call is None or job_id is None:
         return {}
-    fields = {"arguments": f"({arguments_text(call)})"}
+    fields = {"arguments": f"({arguments_text(with_all_arguments(call, letter.body))})"}
     with suppress(RaftqError):
         # Finding the record reads the log, which a grant on a subscription does not allow.
         if not (await client.whoami()).may("receive", letter.queue):

@@ -33,9 +33,12 @@ from raftq.cli.messages.job_schedules import find_schedules, print_schedules
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.errors import AccessDenied, RaftqError
+from raftq.limits import MIB
 
 SEARCHED_MAX: Final = 500_000
 """Succeeded jobs are looked for among this many of a queue's finished messages."""
+LISTED_BYTES_MAX: Final = 1024 * MIB
+"""A list with a limit ends once one queue's jobs take this much memory, because a few compressed bytes can."""
 _ALIASES: Final = {"delayed": "scheduled", "in_flight": "running", "acked": "succeeded"}
 """The names that `raftq queue status` has for these states."""
 
@@ -136,7 +139,7 @@ class _JobList:
             f"the dead jobs in {each} need the receive permission" for each in scan.denied
         ]
         if self.has_more:
-            self.warnings.append(f"these are the first {self.limit}; --limit 0 lists all")
+            self.warnings.append(f"these are the first {len(self.jobs)}; --limit 0 lists all")
 
     def _keep_first(self) -> None:
         """Sort the jobs, and drop those beyond the limit."""
@@ -162,7 +165,9 @@ class _JobList:
         if not self.name and not may_hold_messages(queue):
             return set()
         selection = JobSelection(queue.name, self.task, (self.state,) if self.state else STATES)
-        listing = JobListing(foreign_max=self._foreign_max)
+        listing = JobListing(
+            max_bytes=self.limit and LISTED_BYTES_MAX, foreign_max=self._foreign_max
+        )
         await scan.fill(
             listing, await scan.legs(queue.name, selection.states), selection, self.limit
         )
@@ -179,7 +184,7 @@ class _JobList:
         if not self.name and not may_have_successes(queue):
             return set()
         search = SuccessSearch(scan, queue.name, self.task)
-        found = SuccessList(search, self.limit)
+        found = SuccessList(search, self.limit, max_bytes=LISTED_BYTES_MAX)
         messages_max = math.inf if self.limit is None else SEARCHED_MAX
         await found.fill(messages_max, min(messages_max, self._foreign_max))
         readable = search.examined - search.unreadable

@@ -3,13 +3,14 @@
 import json
 from typing import Any, Final
 
+from raftq.calls.decoding import TOO_LARGE
 from raftq.calls.job_queues import NO_WORKER_FOR_FLOWS
+from raftq.calls.reading import with_all_arguments
 from raftq.calls.seen import (
     SeenJob,
     argument_names,
-    value_text,
+    is_printable,
 )
-from raftq.cli.framework.output import plain
 from raftq.flow_queues import holds_flows
 
 _CELL_LENGTH: Final = 100
@@ -26,14 +27,15 @@ def no_worker_text(queue: str) -> str:
 
 
 def job_map(job: SeenJob) -> dict[str, Any]:
+    call = with_all_arguments(job.call, job.held.message.body)
     return {
         "id": str(job.id),
         "call_id": job.call_id,
         **job.place._asdict(),
         "task": job.call.task,
-        "args": strict_json(job.call.args),
-        "kwargs": strict_json(job.call.kwargs),
-        "argument_names": argument_names(job.call),
+        "args": strict_json(call.args),
+        "kwargs": strict_json(call.kwargs),
+        "argument_names": argument_names(call),
         "state": job.state,
         "message_state": job.detail.state,
         "reason": job.detail.reason,
@@ -50,7 +52,6 @@ def job_map(job: SeenJob) -> dict[str, Any]:
 
 def strict_json(value: object) -> Any:
     """Convert a value to valid JSON. NaN and the infinities become text, because JSON lacks them."""
-    try:
-        return plain(json.loads(json.dumps(value), parse_constant=str))
-    except (ValueError, RecursionError):
-        return value_text(value)
+    if not is_printable(value):
+        return TOO_LARGE
+    return json.loads(json.dumps(value), parse_constant=str)

@@ -14,7 +14,10 @@ import typer
 from raftq.calls.finding import JobDetails
 from raftq.calls.flows.overview import FlowOverview
 from raftq.calls.flows.plan import is_flow
+from raftq.calls.format import Call
 from raftq.calls.job_queues import NO_WORKER_FOR_FLOWS
+from raftq.calls.progress import Progress
+from raftq.calls.reading import with_all_arguments
 from raftq.calls.resolving import find_job
 from raftq.calls.seen import (
     argument_names,
@@ -69,12 +72,28 @@ def show(
         return found, await read_situation(client, found)
 
     found, situation = with_client(servers, read)
+    found = _with_all_values(found)
     if as_json:
         print_json(_details_map(found, situation))
     else:
         _print_job(found, situation, servers)
     for problem in situation.problems:
         print_warning(problem, as_json=as_json)
+
+
+def _with_all_values(found: JobDetails) -> JobDetails:
+    """Undo the abridging of large arguments and results."""
+    call, record = found.call, found.record and found.record.with_all_values()
+    if found.seen is not None:
+        call = with_all_arguments(found.seen.call, found.seen.held.message.body)
+    elif record is not None and record.args is not None:
+        call = Call(task=record.task, args=record.args, kwargs=record.kwargs)
+    return found._replace(call=call, record=record)
+
+
+def _progress_map(progress: Progress) -> dict[str, Any]:
+    fields = {"done": progress.done, "of": progress.of, "cursor": progress.cursor}
+    return {name: strict_json(value) for name, value in fields.items()}
 
 
 def _named_arguments(found: JobDetails) -> dict[str, str]:
@@ -198,7 +217,7 @@ def _details_map(found: JobDetails, situation: JobSituation) -> dict[str, Any]:
         "error": found.error,
         "error_location": situation.location,
         "lacks_worker": situation.lacks_worker,
-        "progress": situation.progress and strict_json(asdict(situation.progress)),
+        "progress": situation.progress and _progress_map(situation.progress),
         "abort_requested": situation.is_abort_pending,
         "flow": situation.flow and _flow_map(situation.flow),
         "member_of": _member_of(found),

@@ -73,7 +73,8 @@ def is_failure(error: BaseException | None) -> bool:
 
 def sendable(reason: str) -> str:
     """Truncate and escape a reason, so that a long or invalid exception text does not fail the nack."""
-    return reason.encode(errors="backslashreplace")[:MAX_REASON_BYTES].decode(errors="ignore")
+    start = reason[:MAX_REASON_BYTES]
+    return start.encode(errors="backslashreplace")[:MAX_REASON_BYTES].decode(errors="ignore")
 
 
 def ranges_of(messages: Iterable[BaseMessage]) -> list[SourceRange]:

@@ -19,10 +19,11 @@ from raftq.client.options import (
     each_key,
     read_many_options,
     read_options,
+    shown,
 )
 from raftq.env import Clock
-from raftq.errors import InvalidArgument
-from raftq.limits import MAX_KEY_BYTES
+from raftq.errors import InvalidArgument, MessageTooLarge
+from raftq.limits import MAX_KEY_BYTES, MAX_MESSAGE_BYTES
 
 
 class Envelope:
@@ -85,10 +86,14 @@ class MessageColumns(NamedTuple):
 
 
 def as_bytes(body: object) -> bytes:
-    """Return the body as bytes. Mutable buffers are copied. Raises: InvalidArgument."""
+    """Return the body as bytes. Mutable buffers are copied. Raises: InvalidArgument, MessageTooLarge."""
     if isinstance(body, bytes):
         return body
     if isinstance(body, bytearray | memoryview):
+        if (size := memoryview(body).nbytes) > MAX_MESSAGE_BYTES:  # Before it is copied.
+            raise MessageTooLarge(
+                f"a body has {size} bytes, and no max_message_bytes is above {MAX_MESSAGE_BYTES}"
+            )
         return bytes(body)
     raise InvalidArgument(f"a body must be bytes, not {type(body).__name__}; encode it first")
 
@@ -121,7 +126,7 @@ def encode_many(
     if type(bodies) is not list and (
         not isinstance(bodies, Sequence) or isinstance(bodies, str | bytes | bytearray | memoryview)
     ):
-        raise InvalidArgument(f"bodies must be a list of bytes, not {bodies!r:.100}")
+        raise InvalidArgument(f"bodies must be a list of bytes, not {shown(bodies)}")
     own_bodies = list(bodies)
     if not own_bodies:
         return MessageColumns([])
@@ -161,5 +166,5 @@ def checked_headers(headers: object) -> bytes:
     if headers is None:
         return b""
     if not isinstance(headers, Mapping):
-        raise InvalidArgument(f"headers must map names to values, not {headers!r:.100}")
+        raise InvalidArgument(f"headers must map names to values, not {shown(headers)}")
     return encode_headers(headers)

@@ -22,6 +22,7 @@ from raftq.batch import Batch, key_hash
 from raftq.client.compat import older_nodes
 from raftq.client.message import AnyMessage, BatchSource, messages_of
 from raftq.client.options import OFFSET_MAX, shown
+from raftq.client.reading.budget import HistoryBudget
 from raftq.client.reading.key_pages import KeyPages
 from raftq.client.reading.partition import UnpackSettings, reader_target
 from raftq.client.reading.requests import QueueReads
@@ -113,6 +114,7 @@ class KeyRead(Generic[AnyMessage]):
         partition = partition_for(self.key, len(info.groups))
         limit = OFFSET_MAX if self.limit is None else self.limit
         read: _KeyReadPass[AnyMessage] | None = None
+        budget = HistoryBudget(info.name)
         while True:
             request = ops.ReadKey(
                 name=info.name,
@@ -136,7 +138,9 @@ class KeyRead(Generic[AnyMessage]):
                 read.messages = [message for message in read.messages if message.offset >= first]
                 read.is_outdated = page["version"] != read.version
             for row in page["batches"]:
-                read.messages += self._unpack(info, partition, row)
+                for message in self._unpack(info, partition, row):
+                    budget.charge(message)
+                    read.messages.append(message)
             last = page["last"]
             if last is None or len(read.messages) >= limit:
                 return read

@@ -10,6 +10,7 @@ from typing import Any
 from django.utils import timezone
 
 from raftq.calls.format import Call, encode
+from raftq.calls.value_limits import NestedTooDeeply, check_values
 from raftq.client.options import read_options
 from raftq.client.ports import SECOND_US
 from raftq.contrib.django.api import InvalidTask, base
@@ -39,6 +40,10 @@ class OutgoingTask:
             key = declaration.key(declaration.options.key, args, kwargs)
             return key, declaration.dedup_id(args, kwargs)
 
+        try:
+            check_values([*args, *kwargs.values()])
+        except NestedTooDeeply as error:
+            raise InvalidTask(f"an argument of {task.module_path}: {error}") from None
         try:
             self.key, dedup_id = hiding_values(
                 fill_templates,

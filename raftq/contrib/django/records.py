@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 
 from raftq.calls.format import Call
+from raftq.calls.value_limits import check_values
 from raftq.contrib.django.api import base, normalize_json
 from raftq.contrib.django.fates import TaskPosition
 from raftq.contrib.django.messages import to_seconds
@@ -103,6 +104,7 @@ def record_of(result: Any, call: Call) -> TaskRecord:
     task, errors, value = result.task, list(result.errors), None
     if result.status == base.TaskResultStatus.SUCCESSFUL:
         try:
+            check_values([result.return_value])
             value = json.loads(json.dumps(normalize_json(result.return_value)))
         except Exception as error:
             error.add_note("The task succeeded, but its return value cannot be stored.")

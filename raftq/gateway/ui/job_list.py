@@ -76,7 +76,8 @@ async def _successes(scan: JobScan, selection: JobSelection, params: Params) -> 
     if below and not _OFFSETS.fullmatch(below):
         raise InvalidArgument("below is a list of offsets, such as 17.40")
     ends = dict(enumerate(map(int, below.split(".")))) if below else {}
-    found = SuccessList(SuccessSearch(scan, selection.queue, selection.task, ends), JOBS_PER_PAGE)
+    search = SuccessSearch(scan, selection.queue, selection.task, ends)
+    found = SuccessList(search, JOBS_PER_PAGE, max_bytes=PAGE_BYTES)
     with suppress(TimeoutError):
         async with asyncio.timeout(_LIST_SECONDS):
             await found.fill()

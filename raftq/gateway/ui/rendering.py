@@ -38,6 +38,8 @@ SECURITY_HEADERS: Final = {
     "Cache-Control": "no-store",
 }
 _PREVIEW_LENGTH: Final = 8 * KIB
+_PARAMETER_LENGTH: Final = 16 * KIB
+"""Few servers take a longer URL, and a record's writer must not choose the size of a page."""
 
 
 def queue_url(name: str, tab: str = "", **query: object) -> str:
@@ -47,7 +49,9 @@ def queue_url(name: str, tab: str = "", **query: object) -> str:
 
 def jobs_url(page: str = "", **query: object) -> str:
     """Return the URL of a Jobs page, without parameters that are None. A task's name can have lone surrogates."""
-    given = {name: str(value) for name, value in query.items() if value is not None}
+    given = {
+        name: str(value)[:_PARAMETER_LENGTH] for name, value in query.items() if value is not None
+    }
     path = f"/ui/jobs/{page}".rstrip("/")
     return f"{path}?{urlencode(given, safe=':', errors='backslashreplace')}" if given else path
 
@@ -100,7 +104,7 @@ def _from_now(timestamp: float) -> str:
 def _utc(seconds: float) -> str:
     try:
         return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S.%f}"[:-3] + " UTC"
-    except (ValueError, OverflowError):  # Producers choose their own timestamps.
+    except (ValueError, OverflowError, OSError):  # Producers choose their own timestamps.
         return f"{seconds:g} s since 1970"
 
 
@@ -157,4 +161,7 @@ def _templates(prefix: str) -> Environment:
 
 def render(page: str, context: dict[str, Any], prefix: str = "") -> str:
     """Render a page's template. `prefix` is the path that comes before /ui in links."""
-    return _templates(prefix).get_template(f"{page}.html").render(context, page=page)
+    text = _templates(prefix).get_template(f"{page}.html").render(context, page=page)
+    return text.encode(
+        errors="backslashreplace"
+    ).decode()  # A response cannot have lone surrogates.

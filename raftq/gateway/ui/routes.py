@@ -20,6 +20,8 @@ from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from raftq.client.encryption import Keyring
+from raftq.client.reading.budget import key_history_bytes_max
+from raftq.client.variables import ContextAssignment
 from raftq.env.entropy import RealEntropy
 from raftq.errors import (
     AccessDenied,
@@ -117,6 +119,8 @@ _DASHBOARD: Final = MemoryOwner(user="/ui", queue="/ui")
 _READS_MESSAGES: Final = frozenset({"messages", "dead", "jobs", "job_list", "job"})
 _READING_BYTES: Final = 12 * MIB
 """What a page with one of these templates reserves while it reads. Three fit at once, two of them of one user."""
+_HISTORY_BYTES_MAX: Final = 20 * MIB
+"""The most that is read of one job's results or one flow's journal. The largest message fits."""
 _MEMORY_WAIT_SECONDS: Final = 15.0
 
 
@@ -302,7 +306,8 @@ class Dashboard:
         try:
             if not await self._reading.reserve(claim, size, seconds=_MEMORY_WAIT_SECONDS):
                 raise overloaded()
-            yield
+            with ContextAssignment(key_history_bytes_max, _HISTORY_BYTES_MAX):
+                yield
         finally:
             claim.release()
 

@@ -1,0 +1,46 @@
+"""Measures a value before it is copied or encoded, so that one beyond a limit is refused quickly."""
+
+from collections.abc import Iterable, Iterator
+from itertools import chain
+
+from raftq.errors import MessageTooLarge
+from raftq.limits import MAX_MESSAGE_BYTES, MAX_NESTING
+
+_CONTAINERS = (dict, list, tuple, set, frozenset)
+_TEXTS = (str, bytes)
+
+
+class NestedTooDeeply(ValueError):
+    """A value has more levels of lists and dicts than its limit, or contains itself."""
+
+
+def check_values(
+    values: Iterable[object], *, max_bytes: int = MAX_MESSAGE_BYTES, max_nesting: int = MAX_NESTING
+) -> None:
+    """Refuse values whose JSON is certain to exceed a limit. Other objects than containers count as scalars.
+
+    The work is bounded by `max_bytes`, even if a list is shared a billion times.
+    Raises: NestedTooDeeply, MessageTooLarge.
+    """
+    size = 0
+    open_containers: list[Iterator[object]] = [iter(values)]
+    while open_containers:
+        for value in open_containers[-1]:
+            if isinstance(value, _TEXTS):
+                size += len(value)
+            elif isinstance(value, _CONTAINERS) and len(open_containers) > max_nesting:
+                raise NestedTooDeeply(
+                    f"it is nested too deeply: a value has at most {max_nesting} levels"
+                )
+            elif isinstance(value, _CONTAINERS) and value:
+                size += 2 * len(value)  # Each item has a character and a separator.
+                parts = chain(value, value.values()) if isinstance(value, dict) else iter(value)
+                open_containers.append(parts)
+                break
+        else:
+            open_containers.pop()
+        if size > max_bytes:
+            raise MessageTooLarge(
+                f"the value has more than {max_bytes} bytes, above any max_message_bytes; "
+                "store the data elsewhere and pass a reference"
+            )
