@@ -2,10 +2,11 @@
 credentials to replace, where to back up next, and what to check.
 """
 
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
+
+from raftq.text.commands import joined, raftq_command
 
 _CLUSTER_DIGITS: Final = 8
 _CREATING: Final = {"token": "token", "access_key": "access-key"}
@@ -81,7 +82,7 @@ def _replace(credential: Credential) -> NextStep:
     return NextStep(
         f"The {kind} {credential.id} of user {credential.user!r} was left out, because "
         f"{credential.reason}. If a program still uses it, give that program a new one.",
-        shlex.join(["raftq", "user", _CREATING[credential.kind], "create", credential.user]),
+        raftq_command(f"user {_CREATING[credential.kind]} create", credential.user),
     )
 
 
@@ -99,4 +100,4 @@ def _back_up(store: str, new_cluster: str | None, credentials: str) -> NextStep:
             f" This cluster needs a directory or prefix of its own, because {store} belongs to "
             "the old one. Change it in the scheduled backup too, which fails until then."
         )
-    return NextStep(text, shlex.join(["raftq", "backup", "create", destination, *options]))
+    return NextStep(text, joined(["raftq", "backup", "create", destination, *options]))

@@ -46,6 +46,7 @@ from raftq.queue_options import LINK_OPTIONS, exported_options
 from raftq.reserved_names import RESTORE_LABEL
 from raftq.task_groups import together
 from raftq.text import going_back
+from raftq.text.commands import queue_command
 from raftq.text.parsing import exact_duration
 from raftq.text.plurals import counted
 from raftq.wire import operations as ops
@@ -296,7 +297,7 @@ class _RestoreRun:
         backup = ops.restored_backup((await restore_notes(self._cluster, catalog)).get(name, ""))
         return QueueExists(
             f"queue {name!r} is being restored by another command; if that was interrupted, repeat "
-            f"it with --backup {backup or 'ID'}, or run `raftq queue delete {name} --force`"
+            f"it with --backup {backup or 'ID'}, or run `{queue_command('delete', name, '--force')}`"
         )
 
     async def verify(
@@ -450,7 +451,7 @@ class _RestoreRun:
                 ):
                     raise MoveFailed(
                         f"the restore of {target.name!r} began with other damage in the backup; "
-                        f"delete it with `raftq queue delete {target.name} --force`, and repeat"
+                        f"delete it with `{queue_command('delete', target.name, '--force')}`, and repeat"
                     )
 
     async def _fill_unless_switched(

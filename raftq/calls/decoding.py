@@ -41,10 +41,16 @@ def decoded_bytes(body: bytes) -> int:
     return len(body) + _VALUE_BYTES * min(values_in(body), MAX_DECODED_VALUES)
 
 
+def check_value_count(body: bytes, max_values: int) -> None:
+    """Refuse a record that may have more values than its kind ever has. Raises: ValueError."""
+    if len(body) > max_values and values_in(body) > max_values:
+        raise ValueError(f"it has more than {max_values:,} values")
+
+
 def decode_record(body: bytes, kind: type[Record], *, max_values: int | None) -> Record:
     """Decode a whole record. Raises: ValueError, also if it may have more than `max_values` values."""
-    if max_values is not None and len(body) > max_values and values_in(body) > max_values:
-        raise ValueError(f"it has more than {max_values:,} values")
+    if max_values is not None:
+        check_value_count(body, max_values)
     with suppress(ValueError, RecursionError):
         return msgspec.json.decode(body, type=kind)
     try:  # Only the slower `json` reads NaN and lone surrogates.

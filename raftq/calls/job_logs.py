@@ -18,6 +18,7 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 import msgspec
 
+from raftq.calls.decoding import decode_record
 from raftq.calls.format import Call, call_id
 from raftq.calls.log_encryption import must_encrypt
 from raftq.calls.log_names import RESULTS_LOG, create_command
@@ -37,6 +38,8 @@ from raftq.client.results import (
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
 
+_RECORD_VALUES_MAX: Final = 70_000
+"""A cursor of 64 KiB has fewer."""
 _UNFINISHED_STATES: Final = frozenset({"ready", "delayed", "in_flight", "dead"})
 
 
@@ -195,8 +198,8 @@ class JobLog(Generic[Record]):
 
     def decode(self, message: BaseMessage) -> Record | None:
         """Return the record in a message, or None if another program has written it."""
-        with suppress(ValueError, RecursionError):
-            return msgspec.convert(json.loads(message.body), self._kind)
+        with suppress(ValueError):
+            return decode_record(message.body, self._kind, max_values=_RECORD_VALUES_MAX)
         return None
 
 

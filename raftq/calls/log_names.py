@@ -4,10 +4,10 @@ In the cluster, each name follows the application's `queue_prefix`. The logs sto
 If the application may not create them, errors and checks give an administrator the `create_command`.
 """
 
-import shlex
 from typing import Final
 
 from raftq import flow_queues
+from raftq.text.commands import queue_command, with_options
 
 RESULTS_LOG: Final = "raftq-results"
 ABORTS_LOG: Final = "raftq-aborts"
@@ -40,8 +40,8 @@ CREATE_FLAGS: Final = {
 
 def create_command(prefix: str, name: str, *, is_encrypted: bool) -> str:
     """Return the command that creates one of the names in `CREATE_FLAGS`."""
-    command = f"raftq queue create {shlex.quote(prefix + name)} {CREATE_FLAGS[name]}"
-    return f"{command} --encrypted" if is_encrypted else command
+    command = queue_command("create", prefix + name, *CREATE_FLAGS[name].split())
+    return with_options(command, ["--encrypted"]) if is_encrypted else command
 
 
 def is_application_log(queue: str) -> bool:

@@ -4,17 +4,19 @@
 are read.
 """
 
-import json
 from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
+from raftq.calls.decoding import abridged, decode_record
 from raftq.calls.ids import JobId
 from raftq.calls.seen import MessageLocation
 from raftq.client.client import BaseClient
 from raftq.errors import InvalidArgument, JobNotFound, QueueNotFound
 
+_RECORDS_MAX: Final = 20
+"""The newest that are read of a job. Each attempt writes one or two, and the last ones count."""
 _STATES: Final = {"acked": "succeeded", "SUCCESSFUL": "succeeded", "dead": "dead", "FAILED": "dead"}
 
 
@@ -47,6 +49,15 @@ class ResultRecord(msgspec.Struct, kw_only=True):
     errors: list[tuple[str, str]] = []
     position: _RecordedPosition | None = None
     original: str | None = None
+
+    body: bytes = b""
+    """The stored record, which `read_records` adds. The other fields may be abridged."""
+
+    def with_all_values(self) -> "ResultRecord":
+        """Undo the abridging, for a command that prints the record."""
+        with suppress(ValueError):
+            return decode_record(self.body, ResultRecord, max_values=None)
+        return self
 
     @property
     def job_state(self) -> str:
@@ -81,11 +92,19 @@ async def read_records(
     records = []
     for key in (token, f"django:{call_id}"):
         with suppress(QueueNotFound, InvalidArgument):  # A queue may only be named like such a log.
-            history = await client.read_key(log, key.encode(errors="backslashreplace"))
-            for message in history.messages:
-                with suppress(ValueError, RecursionError):  # Another program has written it.
-                    records.append(msgspec.convert(json.loads(message.body), ResultRecord))
+            history = await client.read_key(
+                log, key.encode(errors="backslashreplace"), limit=_RECORDS_MAX, reverse=True
+            )
+            for message in reversed(history.messages):
+                with suppress(ValueError):  # Another program has written it.
+                    records.append(_decode(message.body))
     return records
+
+
+def _decode(body: bytes) -> ResultRecord:
+    record = decode_record(abridged(body, ResultRecord), ResultRecord, max_values=None)
+    record.body = body
+    return record
 
 
 def explaining_record(

@@ -4,7 +4,6 @@ A name, as parsed by `names`, is a position, a job id, a Django result id or an 
 """
 
 import asyncio
-import shlex
 from contextlib import suppress
 from itertools import islice, zip_longest
 from typing import Final
@@ -22,6 +21,7 @@ from raftq.client.stored import read_stored
 from raftq.errors import AccessDenied, InvalidArgument, JobNotFound, QueueNotFound
 from raftq.ids import GENERATION_OFFSETS
 from raftq.reserved_names import DEAD_HEADER_PREFIX, SQS_CREATED_LABEL
+from raftq.text.commands import raftq_command
 
 _SQS_IDS_MAX: Final = 200_000
 _IDS_BETWEEN_PAUSES: Final = 1_000
@@ -71,7 +71,7 @@ async def find_message(client: AsyncClient, queue: str, name: Name) -> NamedMess
         job = await finder.at_id(job.id)
     if job is None or job.held.message.queue != queue:
         raise JobNotFound(
-            f"queue {queue!r} no longer has this job's message; try `raftq job show {shlex.quote(str(story.id))}`"
+            f"queue {queue!r} no longer has this job's message; try `{raftq_command('job show', story.id)}`"
         )
     return job.held.receipt
 

@@ -23,6 +23,7 @@ from raftq.calls.seen import (
     state_of,
 )
 from raftq.client.client import AsyncClient
+from raftq.client.message import detach
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.client.options import OFFSET_MAX
 from raftq.endings import FILTERED
@@ -88,7 +89,7 @@ class JobListing:
     """The tasks of all the jobs that were examined, selected or not."""
     body_bytes: int = 0
     max_bytes: int | None = None
-    """The list ends early once the bodies of its jobs have this size."""
+    """The list ends early once its jobs take this much memory."""
     foreign_max: float = math.inf
     """The list also ends after this many messages, if none of them is a job."""
 
@@ -153,8 +154,14 @@ class JobScan:
 
         steps = leg.messages.walk(leg.partition, leg.offsets, tried=leg.tried, keeps=keeps)
         async for step in steps:
-            jobs = [job for held in step.found if (job := await self.job_in(held))]
-            yield ScanStep(jobs, len(step.found), step.unreadable, step.stop)
+            examined = len(step.found)
+            yield ScanStep(await self._take_jobs(step.found), examined, step.unreadable, step.stop)
+
+    async def _take_jobs(self, found: list[WalkedMessage]) -> list[SeenJob]:
+        """Return the jobs among the messages, and empty the list, so that a waiting walk keeps none."""
+        jobs = [job for held in found if (job := await self.job_in(held))]
+        found.clear()
+        return jobs
 
     async def job_in(self, held: WalkedMessage) -> SeenJob | None:
         """Return the job in a message, or None if it has none. A dead letter appears as a job of its source."""
@@ -204,8 +211,9 @@ class JobScan:
                         return
                     if job.id not in listed:
                         listed.add(job.id)
+                        detach(job.held.message)
                         listing.jobs.append(await self._with_member_errors(job))
-                        listing.body_bytes += len(job.held.message.body)
+                        listing.body_bytes += job.kept_bytes
                 listing.next = ListingCursor(number, found.stop)
                 if (
                     not listing.seen_tasks

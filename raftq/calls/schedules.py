@@ -10,7 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta, timezone
-from typing import Final, NamedTuple
+from itertools import islice
+from typing import Final, NamedTuple, Self
 
 from raftq.calls.finding import JobFinder
 from raftq.calls.format import is_tick
@@ -31,11 +32,13 @@ from raftq.calls.seen import SeenJob, in_own_queue, origin_of
 from raftq.calls.timing import Timing
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
+from raftq.client.message import detach
 from raftq.client.message_walk import MessageStateRange, MessageWalker
 from raftq.client.ports import SECOND_US
 from raftq.client.results import QueueSummary
 from raftq.endings import REPEATED
 from raftq.errors import InvalidArgument, RaftqError
+from raftq.limits import MAX_SHOWN_NAME, MIB
 from raftq.reserved_names import SCHEDULE_HEADER
 from raftq.task_groups import at_most
 
@@ -44,9 +47,13 @@ NO_WORKER: Final = "no worker"
 REMOVED: Final = "removed"
 UNKNOWN: Final = "unknown"
 
+SCHEDULES_MAX: Final = 2_000
+"""The most that are read from one application's notes."""
+
 _SILENT_SECONDS: Final = 3 * HEARTBEAT_SECONDS
 """A worker without a note for this long is taken to be gone."""
 _NEWEST_MESSAGES: Final = 1_000
+_TICKS_BYTES_MAX: Final = 8 * MIB
 _REQUESTS_MAX: Final = 8
 
 
@@ -81,7 +88,9 @@ class SeenSchedule:
         timing = self._timing()
         if timing is None or self.state == REMOVED:
             return None
-        return timing.tick_after(int(self.seen_at * SECOND_US)) / SECOND_US
+        with suppress(StopIteration):  # A cron expression can match no further date.
+            return timing.tick_after(int(self.seen_at * SECOND_US)) / SECOND_US
+        return None
 
     def _timing(self) -> Timing | None:
         zone = self.note.timezone
@@ -98,28 +107,42 @@ def noted_schedules(notes: Sequence[StoredNote], now: float) -> list[SeenSchedul
     def is_running(stored: StoredNote) -> bool:
         return not stored.note.has_stopped and now - stored.written_at < _SILENT_SECONDS
 
+    ordered = sorted(notes, key=lambda each: (is_running(each), each.started_at))
+    summaries = [_WorkerSummary.of(stored) for stored in ordered]
     newest = {
-        (schedule.queue, schedule.name): (schedule, stored)
-        for stored in sorted(notes, key=lambda each: (is_running(each), each.started_at))
+        (schedule.queue, schedule.name): (schedule, stored, summary)
+        for stored, summary in zip(ordered, summaries, strict=True)
         for schedule in stored.note.schedules
     }
     found = []
-    for schedule, stored in newest.values():
+    for schedule, stored, own in islice(newest.values(), SCHEDULES_MAX):
         # A note after the other's start shows that both run, as in a rolling deploy.
         after = stored.written_at if is_running(stored) else stored.started_at
         state = ACTIVE if is_running(stored) else NO_WORKER
-        if any(each.started_at > after and _drops(each, stored, schedule) for each in notes):
+        if any(each.started_at > after and each.drops(own, schedule) for each in summaries):
             state = REMOVED
         found.append(SeenSchedule(schedule, state, noted_at=stored.written_at, seen_at=now))
     return found
 
 
-def _drops(newer: StoredNote, older: StoredNote, schedule: ScheduleNote) -> bool:
-    """Whether a worker seems to be of the same application, but lacks the schedule or has moved it."""
-    queues = [each.queue for each in newer.note.schedules if each.name == schedule.name]
-    if queues:
-        return schedule.queue not in queues
-    return not set(newer.note.queues).isdisjoint(older.note.queues)
+class _WorkerSummary(NamedTuple):
+    """A worker's note in a form that answers at once, because every schedule is compared with every note."""
+
+    started_at: float
+    queues: set[str]
+    names: set[str]
+    queues_and_names: set[tuple[str, str]]
+
+    @classmethod
+    def of(cls, stored: StoredNote) -> Self:
+        pairs = {(each.queue, each.name) for each in stored.note.schedules}
+        return cls(stored.started_at, set(stored.note.queues), {name for _, name in pairs}, pairs)
+
+    def drops(self, older: "_WorkerSummary", schedule: ScheduleNote) -> bool:
+        """Whether it seems to be of the same application, but lacks the schedule or has moved it."""
+        if schedule.name in self.names:
+            return (schedule.queue, schedule.name) not in self.queues_and_names
+        return not self.queues.isdisjoint(older.queues)
 
 
 class ScheduleSearch:
@@ -156,7 +179,10 @@ class ScheduleSearch:
     def _add(self, notes: list[StoredNote], queues: Mapping[str, QueueStats]) -> None:
         ticks = last_noted_ticks(notes)
         clock = self._client._router.outside.clock  # noqa: SLF001 - the client's own port.
-        for schedule in noted_schedules(notes, clock.wall() / SECOND_US):
+        schedules = noted_schedules(notes, clock.wall() / SECOND_US)
+        if len(schedules) == SCHEDULES_MAX:
+            self.problems.append(f"only {SCHEDULES_MAX:,} schedules of an application are shown")
+        for schedule in schedules:
             queue, _ = key = schedule.note.queue, schedule.note.name
             if queue in queues:
                 self._found[key] = schedule
@@ -204,6 +230,7 @@ class ScheduleSearch:
 async def _newest_ticks(messages: MessageWalker) -> dict[str, SeenJob]:
     """Return each schedule's newest tick. Every worker sends a copy, and deduplication keeps the first."""
     newest: dict[str, SeenJob] = {}
+    kept_bytes = 0
     count = max(_NEWEST_MESSAGES // messages.partitions, 1)
     for partition in range(messages.partitions):
         offsets = (await messages.retained(partition))[-count:]
@@ -212,12 +239,16 @@ async def _newest_ticks(messages: MessageWalker) -> dict[str, SeenJob]:
             for held in step.found:
                 message = held.message
                 if is_tick(message) and not origin_of(message) and (call := call_in(message.body)):
-                    name = str(message.headers[SCHEDULE_HEADER])
+                    name = str(message.headers[SCHEDULE_HEADER])[:MAX_SHOWN_NAME]
                     if (
                         name not in newest
                         or newest[name].held.message.timestamp < message.timestamp
                     ):
+                        detach(message)
                         newest[name] = in_own_queue(call, held)
+                        kept_bytes += newest[name].kept_bytes
+            if kept_bytes > _TICKS_BYTES_MAX:  # Real ticks are small.
+                return newest
     return newest
 
 

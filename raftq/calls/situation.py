@@ -113,7 +113,7 @@ async def read_activity(
     if not jobs:
         return []
     if all(map(holds_plan, jobs)):  # A flow's message is its plan: the list of its steps.
-        return await together(_read_flow(client, job) for job in jobs)
+        return [await _read_flow(client, job) for job in jobs]  # Each journal can be large.
     try:
         application = await find_application(client, queue)
         user = await client.whoami()
@@ -136,7 +136,9 @@ async def read_activity(
             if aborts.name not in denied and job.state in ABORTABLE:
                 situation.is_abort_pending = await aborts.record_of(reference) is not None
             if reports.name not in denied and (record := await reports.record_of(reference)):
-                situation.progress = record.progress
+                # A list shows no cursors, and together they could be large.
+                cursor = record.cursor if len(jobs) == 1 else None
+                situation.progress = replace(record.progress, cursor=cursor)
         except RaftqError as error:
             situation.problems.append(f"progress and aborts cannot be read: {error}")
         return situation

@@ -36,6 +36,7 @@ from raftq.jobs.failure import Failure, with_failure
 from raftq.jobs.unique import SentCall
 from raftq.jobs.values.value_free import describe_without_values
 from raftq.limits import DEFAULT_MESSAGE_BYTES
+from raftq.text.commands import queue_command
 from raftq.text.parsing import parse_size
 from raftq.worker.loading import signature_of
 from raftq.worker.logs import describe, escape, log
@@ -258,7 +259,7 @@ def _lack_of_capacity(source: QueueSummary, target: QueueSummary) -> str | None:
     if target.config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES) < needed:
         return (
             f"the queue {target.name!r} takes smaller messages than {source.name!r}; run "
-            f"`raftq queue update {target.name} --max-message-bytes {needed}`"
+            f"`{queue_command('update', target.name, '--max-message-bytes', needed)}`"
         )
     is_limited = target.config.get("max_messages") or target.config.get("max_bytes")
     if source.id == target.id and is_limited:

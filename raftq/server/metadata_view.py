@@ -6,7 +6,6 @@ decisions that affect safety are checked again by the group concerned.
 """
 
 import re
-import shlex
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -18,6 +17,7 @@ from raftq.metadata.departures import moved_error
 from raftq.metadata.records import OUTSIDE, QueueDeparture
 from raftq.metadata.watched import ABSENT, PreviousRows
 from raftq.reserved_names import MOVE_LABEL, RESTORE_LABEL
+from raftq.text.commands import queue_command
 from raftq.wire import operations as ops
 
 DELETED_NAMES_MAX: Final = 1_000
@@ -258,7 +258,7 @@ class MetadataView:
                 if departure.name == name and not departure.is_name_reused:
                     raise moved_error(departure)
             raise QueueNotFound(
-                f"queue {name!r} does not exist; create it (raftq queue create {shlex.quote(name)}), or "
+                f"queue {name!r} does not exist; create it ({queue_command('create', name)}), or "
                 "check the spelling (raftq queue list)"
             )
         return found

@@ -29,6 +29,7 @@ from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.holds import partition_state
 from raftq.reserved_names import HOLD_PREFIX
 from raftq.standby.selection import QueueSelection
+from raftq.text.commands import queue_command
 from raftq.wire import operations as ops
 
 _AT_ONCE: Final = 0
@@ -115,7 +116,7 @@ async def _resend_queue(
     if len(target.queue.groups) < partitions:
         result.problem = (
             "the source has more partitions; add them on the target with "
-            f"`raftq queue update {result.name} --partitions {partitions}`"
+            f"`{queue_command('update', result.name, '--partitions', partitions)}`"
         )
         return
     config = source.queue.config

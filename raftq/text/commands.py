@@ -49,3 +49,8 @@ def with_options(command: str, options: Iterable[str]) -> str:
     """Add options to a command. After its `--`, they would count as names."""
     start, separator, names = command.partition(_END_OF_OPTIONS)
     return " ".join([start, *map(quoted, options)]) + separator + names
+
+
+def queue_command(action: str, queue: str, *options: object) -> str:
+    """Return `raftq queue ACTION QUEUE OPTIONS`."""
+    return raftq_command(f"queue {action}", queue, options=map(str, options))

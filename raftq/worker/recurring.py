@@ -31,6 +31,7 @@ from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.reserved_names import SCHEDULE_HEADER, SCHEDULED_AT_HEADER
 from raftq.security.permissions import UNRESTRICTED, User
 from raftq.task_groups import together
+from raftq.text.commands import queue_command, raftq_command
 from raftq.wire import operations as ops
 from raftq.worker.logs import escape, log
 from raftq.worker.schedule import Schedule
@@ -92,7 +93,7 @@ async def check_may_send(client: BaseClient[Any], queue: str) -> None:
     if not user.may("send", queue):
         raise AccessDenied(
             f"user {user.name!r} may not send to queue {queue!r}; an administrator can run "
-            f"`raftq user grant {user.name} send --queues {queue}`"
+            f"`{raftq_command('user grant', str(user.name), 'send', options=['--queues', queue])}`"
         )
     await client.producer(queue).open()
 
@@ -329,8 +330,8 @@ def schedule_problem(schedule: Schedule, queue: QueueSummary) -> str | None:
     if (window := queue.config.get("dedup_window_us", 0) / SECOND_US) < needed:
         return (
             f"has a dedup_window of {window:g} s, and needs at least {needed} s: more than catch_up "
-            f"plus 5 minutes for clocks and retries. Run `raftq queue update {queue.name} "
-            f"--dedup-window {max(needed, 86_400)}s`, or lower catch_up"
+            f"plus 5 minutes for clocks and retries. Run "
+            f"`{queue_command('update', queue.name, '--dedup-window', str(max(needed, 86_400)) + 's')}`, or lower catch_up"
         )
     if isinstance(queue, FederatedQueue) and queue.prefer == "availability":
         return (

@@ -16,6 +16,8 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from raftq.calls.decoding import check_value_count
+from raftq.calls.flows.plan import CALLS_MAX
 from raftq.calls.flows.state import FlowState, JournalRecord
 from raftq.calls.ids import JobId
 from raftq.calls.job_logs import ApplicationInfo, find_application, lend_key
@@ -28,6 +30,8 @@ from raftq.client.ports import SECOND_US
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument
 
+_RECORD_VALUES_MAX: Final = 30 * CALLS_MAX
+"""A record has the receipts of all calls at most, each with fewer values than this allows."""
 _DECODER: Final[msgspec.json.Decoder[JournalRecord]] = msgspec.json.Decoder(JournalRecord)
 
 
@@ -114,8 +118,9 @@ async def read_results(client: BaseClient[Any], log: str, token: str, step: int)
 def decode_record(message: BaseMessage) -> JournalRecord:
     """Decode a record. Raises: InvalidArgument, because skipping one could repeat a step."""
     try:
+        check_value_count(message.body, _RECORD_VALUES_MAX)
         return _DECODER.decode(message.body)
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise InvalidArgument(
             f"the flow's journal has a record of a later release, or of another program: {error}"
         ) from None

@@ -51,7 +51,7 @@ class FlowMember(NamedTuple):
 
     @property
     def id(self) -> JobId:
-        token = self.planned.call.id
+        token = self.planned.abridged_call.id
         assert token is not None
         return JobId(self.queue, self.receipt.partition, self.receipt.offset, token)
 
@@ -185,7 +185,7 @@ async def find_in_doubt(journal: FlowJournal, plan: FlowPlan) -> list[FlowMember
     for number in journal.state.in_doubt:
         if 0 <= number < len(plan.calls):
             planned = plan.calls[number]
-            wanted[prefix + planned.queue][planned.call.id] = number
+            wanted[prefix + planned.queue][planned.abridged_call.id] = number
     user = await journal.client.whoami()  # A refused request would fill the audit trail.
     receipts: dict[int, Receipt] = {}
     for queue, numbers in wanted.items():

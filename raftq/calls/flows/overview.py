@@ -160,7 +160,7 @@ async def read_overview(
         recorded.get(str(member.id))
         or FailedMember(
             id=str(member.id),
-            task=member.planned.call.task,
+            task=member.planned.abridged_call.task,
             reason=statuses[member.number].reason,
             error=statuses[member.number].error,
         )
@@ -203,15 +203,15 @@ def _summary(plan: FlowPlan) -> str:
     steps = counted(len(plan.step_sizes), "step", grouped=True)
     if not plan.calls:
         return calls
-    return f"{calls} in {steps}, ending with {plan.calls[-1].call.task}"
+    return f"{calls} in {steps}, ending with {plan.calls[-1].abridged_call.task}"
 
 
 def _on_failure_of(plan: FlowPlan) -> str | None:
-    return None if plan.on_failure is None else plan.on_failure.call.task
+    return None if plan.on_failure is None else plan.on_failure.abridged_call.task
 
 
 def _tasks_of(plan: FlowPlan, members: range) -> dict[str, int]:
-    return dict(Counter(plan.calls[member].call.task for member in members))
+    return dict(Counter(plan.calls[member].abridged_call.task for member in members))
 
 
 def _has_failed(status: MessageStatus, state: FlowState) -> bool:

@@ -11,6 +11,7 @@ import msgspec
 
 from raftq.calls.format import Call, MalformedTask, decode, encode
 from raftq.calls.log_names import FLOWS_QUEUE
+from raftq.calls.reading import call_in
 from raftq.limits import DELAY_MICROS_MAX, MIB, SECOND
 
 FLOW_TASK: Final = "raftq.flow"
@@ -41,10 +42,20 @@ class PlannedCall(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     @property
     def call(self) -> Call:
         """Decode the call. Raises: MalformedTask."""
-        call = decode(self.body.encode())
-        if not call.id:
-            raise MalformedTask("a call of the flow has no id")
-        return call
+        return _with_id(decode(self.body.encode()))
+
+    @property
+    def abridged_call(self) -> Call:
+        """Decode the call within the tools' bounds. Raises: MalformedTask."""
+        return _with_id(call_in(self.body.encode()))
+
+
+def _with_id(call: Call | None) -> Call:
+    if call is None:
+        raise MalformedTask("a call of the flow is not a call of a task")
+    if not call.id:
+        raise MalformedTask("a call of the flow has no id")
+    return call
 
 
 class FlowPlan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -3,12 +3,12 @@
 Each step is a sentence and a command to paste.
 """
 
-import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raftq.cli.framework.output import print_text
 from raftq.cli.framework.suggestions import connection_options
+from raftq.text.commands import with_options
 
 if TYPE_CHECKING:
     from raftq.backup.next_steps import NextStep
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
 def step_maps(steps: "Sequence[NextStep]", url: str) -> list[dict[str, str]]:
     """Return the steps for JSON output. Each command gets the options that reach the cluster."""
-    options = "".join(f" {shlex.quote(word)}" for word in connection_options(url))
-    return [{"text": step.text, "command": step.command + options} for step in steps]
+    options = connection_options(url)
+    return [{"text": step.text, "command": with_options(step.command, options)} for step in steps]
 
 
 def print_next_steps(steps: "Sequence[NextStep]", url: str) -> None:

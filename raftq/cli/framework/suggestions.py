@@ -1,15 +1,18 @@
 """Formats the follow-up commands that a command suggests in its output, so that they reach the same cluster."""
 
 import os
-import shlex
+from collections.abc import Iterable
 
 from raftq.cli.framework.options import DEFAULT_URL, ServerOptions, given_files
 from raftq.client.transport.url import parse_url
+from raftq.text.commands import raftq_command
 
 
-def suggested(servers: ServerOptions, *words: str) -> str:
-    """Return a command for the same cluster, quoted for a shell."""
-    return shlex.join(["raftq", *words, *connection_options(servers.url)])
+def suggested(
+    servers: ServerOptions, command: str, *names: str, options: Iterable[str] = ()
+) -> str:
+    """Return a command for the same cluster, quoted for a shell. `names` are its positional arguments."""
+    return raftq_command(command, *names, options=[*options, *connection_options(servers.url)])
 
 
 def connection_options(url: str) -> list[str]:

@@ -56,11 +56,13 @@ async def find_forwarding(
         holder = (await client.get_queue(origin.queue)).config.get("dead_letter_queue")
     except RaftqError:
         return None
-    words = [origin.queue, "-s", origin.subscription]
+    words = ["-s", origin.subscription]
     if origin.reason:
         words += ["--reason", origin.reason]
     return (
-        ForwardingAdvice(holder, suggested(servers, "dead", "return", *words)) if holder else None
+        ForwardingAdvice(holder, suggested(servers, "dead return", origin.queue, options=words))
+        if holder
+        else None
     )
 
 
@@ -124,7 +126,7 @@ def return_letters(
 def _dead_letter_queue(queue: QueueDescription, subscription: str, servers: ServerOptions) -> str:
     if holder := queue.config.get("dead_letter_queue"):
         return str(holder)
-    redrive = suggested(servers, "dead", "redrive", queue.name, "-s", subscription)
+    redrive = suggested(servers, "dead redrive", queue.name, options=["-s", subscription])
     raise InvalidArgument(
         f"queue {queue.name!r} has no dead-letter queue; use `{redrive}`, "
         "or name a former one with --from"

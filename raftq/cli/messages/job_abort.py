@@ -81,5 +81,5 @@ def _text(found: JobDetails, state: str, servers: ServerOptions) -> str:
         return f"left {job_id}: it has ended first, and its state is {state}"
     return (
         f"{job_id}: abort requested, still {state}. {why_still_running(found)} "
-        f"Watch it with `{suggested(servers, 'job', 'show', job_id)}`"
+        f"Watch it with `{suggested(servers, 'job show', job_id)}`"
     )

@@ -148,8 +148,7 @@ def _change_jobs(
     else:
         _print_result(changer, skipped, new_ids)
     dead_jobs = changer.changed + changer.kept.total()
-    if action == "retry" and (words := _run_arguments(chosen, skipped, dead_jobs)):
-        command = suggested(servers, "job", "run", *words)
+    if action == "retry" and (command := _run_command(servers, chosen, skipped, dead_jobs)):
         advice = f"only dead jobs are retried; to run waiting ones now, use `{command}`"
         if not as_json:
             print_text(advice)
@@ -157,18 +156,23 @@ def _change_jobs(
             print_warning(advice, as_json=True)
 
 
-def _run_arguments(
-    chosen: JobSelection | list[str], skipped: dict[str, str], dead_jobs: int
-) -> list[str]:
-    """Return the arguments for suggesting `raftq job run`, or an empty list if there is no reason to.
+def _run_command(
+    servers: ServerOptions,
+    chosen: JobSelection | list[str],
+    skipped: dict[str, str],
+    dead_jobs: int,
+) -> str | None:
+    """Return a `raftq job run` to suggest, or None if there is no reason to.
 
     A user who retries jobs that are not dead probably wants to run waiting ones now.
     """
     if not isinstance(chosen, JobSelection):
-        return [job_id for job_id, state in skipped.items() if state in {"retrying", "scheduled"}]
+        ids = [job_id for job_id, state in skipped.items() if state in {"retrying", "scheduled"}]
+        return suggested(servers, "job run", *ids) if ids else None
     if dead_jobs:
-        return []
-    return ["--queue", chosen.queue, *(["--task", chosen.task] if chosen.task else [])]
+        return None
+    options = ["--queue", chosen.queue, *(["--task", chosen.task] if chosen.task else [])]
+    return suggested(servers, "job run", options=options)
 
 
 def _print_result(changer: RetryOrCancel, skipped: dict[str, str], new_ids: dict[str, str]) -> None:

@@ -34,6 +34,7 @@ from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.errors import AccessDenied, RaftqError
 from raftq.limits import MIB
+from raftq.text.commands import quoted
 
 SEARCHED_MAX: Final = 500_000
 """Succeeded jobs are looked for among this many of a queue's finished messages."""
@@ -244,7 +245,9 @@ def _print_jobs(jobs: list[SeenJob]) -> None:
     """Print one line per job. A table would fold the ids on a terminal, so that they could not be copied."""
     for job in jobs:
         parts = [
-            str(job.id),
+            quoted(
+                str(job.id)
+            ),  # Its sender chose the last part, and users paste it into commands.
             f"{job.state:9}",
             f"{job.call.task}({shortened(listed_arguments(job))})",
         ]

@@ -110,7 +110,7 @@ def _print_result(request: RunNow, servers: ServerOptions) -> None:
     if len(request.waiting_for_key) > _NAMED_MAX:
         print_text(f"so do {len(request.waiting_for_key) - _NAMED_MAX} more, which --json lists")
     for queue in request.paused_queues:
-        resume = suggested(servers, "queue", "resume", queue)
+        resume = suggested(servers, "queue resume", queue)
         print_text(f"the queue {queue} is paused, so no job starts before `{resume}`")
 
 
@@ -120,5 +120,5 @@ def _why_left(job_id: str, state: str, servers: ServerOptions) -> str:
     if state == "ready":
         return "it is ready already"
     if state == "dead":
-        return f"its state is dead; `{suggested(servers, 'job', 'retry', job_id)}` runs it again"
+        return f"its state is dead; `{suggested(servers, 'job retry', job_id)}` runs it again"
     return f"its state is {state}"

@@ -15,6 +15,7 @@ from raftq.cli.messages.job_output import shortened
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.results import POSSIBLY_INCOMPLETE, is_possibly_incomplete
+from raftq.text.commands import quoted
 
 
 def schedules(
@@ -79,7 +80,7 @@ def _last_text(schedule: SeenSchedule) -> str:
     if tick is None:
         return "none is known yet"
     outcome = f"{tick.state} ({tick.cause})" if tick.cause else tick.state
-    return f"{iso(tick.due_at)}  {outcome}  {tick.job_id}  {shortened(tick.error)}".rstrip()
+    return f"{iso(tick.due_at)}  {outcome}  {quoted(tick.job_id)}  {shortened(tick.error)}".rstrip()
 
 
 def _next_text(schedule: SeenSchedule) -> str:

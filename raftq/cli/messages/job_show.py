@@ -40,6 +40,7 @@ from raftq.cli.messages.job_options import (
 )
 from raftq.cli.messages.job_output import job_map, shortened, strict_json
 from raftq.client.client import AsyncClient
+from raftq.text.commands import quoted, raftq_command
 
 _SAME_TIME_SECONDS: Final = 5
 """The sender's timestamp is shown only if it precedes the enqueue time by more than this, as after a restore."""
@@ -129,14 +130,14 @@ def _print_steps(flow: FlowOverview, servers: ServerOptions) -> None:
     print_text("")
     for each in flow.failed:  # Not a table, which would fold the ids.
         cause = ": ".join(filter(None, (each.reason.replace("_", " "), each.error)))
-        print_text(f"failed: {each.id}  {shortened(each.task)}  {shortened(cause)}")
-    print_text(f"see a job with `{suggested(servers, 'job', 'show', flow.failed[0].id)}`")
+        print_text(f"failed: {quoted(each.id)}  {shortened(each.task)}  {shortened(cause)}")
+    print_text(f"see a job with `{suggested(servers, 'job show', flow.failed[0].id)}`")
 
 
 def _print_job(found: JobDetails, situation: JobSituation, servers: ServerOptions) -> None:
     job, record = found.seen, found.record  # From its message, and from the log of results.
     fields: dict[str, object] = {
-        "id": found.id,
+        "id": quoted(found.id),
         "task": found.task,
         "arguments": found.call and f"({arguments_text(found.call)})",
         **_named_arguments(found),
@@ -148,7 +149,7 @@ def _print_job(found: JobDetails, situation: JobSituation, servers: ServerOption
         if situation.lacks_worker:
             fields["queue"] = f"{found.queue}, and {NO_WORKER_FOR_FLOWS}"
     if member_of := _member_of(found):
-        fields["flow"] = f"{member_of['id']}, step {member_of['step']}"
+        fields["flow"] = f"{quoted(member_of['id'])}, step {member_of['step']}"
     if situation.is_abort_pending:
         fields["state"] = f"{found.state} (abort requested, still {found.state})"
     fields["progress"] = situation.progress_text
@@ -188,7 +189,8 @@ def _print_job(found: JobDetails, situation: JobSituation, servers: ServerOption
         print_table(("attempt", "started", "outcome", "error"), rows)
     elif job is not None and found.state in {"succeeded", "dead"} and situation.flow is None:
         queue, partition, offset = job.place
-        print_text(f"attempts: see `raftq queue history {queue} {partition}/{offset}`")
+        history = raftq_command("queue history", queue, f"{partition}/{offset}")
+        print_text(f"attempts: see `{history}`")
     if record is not None and record.trace:
         print_text("")
         for line in record.trace.rstrip().split("\n"):

@@ -20,6 +20,7 @@ from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import PendingReceipt, Receipt
 from raftq.env.stdio import survive_broken_pipe
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
+from raftq.text.commands import raftq_command
 from raftq.text.plurals import counted
 
 POSITIONS_SHOWN: Final = 3
@@ -111,7 +112,7 @@ class SendProgress:
 
     def print_cancel_hint(self) -> None:
         if 0 < len(self._positions) <= POSITIONS_SHOWN:
-            command = f"raftq queue cancel {self.queue} {' '.join(self._positions)}"
+            command = raftq_command("queue cancel", self.queue, *self._positions)
             print_note(f"to cancel before delivery: {command}")
 
 

@@ -51,6 +51,7 @@ from raftq.client.results import (
 from raftq.errors import QueueExists, QueueNotEmpty
 from raftq.limits import MAX_INDEXED_KEYS
 from raftq.queue_options import DEFAULTS, FILTERS_KEY
+from raftq.text.commands import queue_command
 from raftq.text.parsing import exact_duration, exact_size
 from raftq.text.plurals import counted
 from raftq.wire import operations as ops
@@ -91,8 +92,8 @@ def create(
             raise
         problem = str(error).partition(";")[0]
         raise QueueExists(
-            f"{problem}; accept it with --exist-ok, see `raftq queue describe {name}`, "
-            f"or change it with `raftq queue update {name}`"
+            f"{problem}; accept it with --exist-ok, see `{queue_command('describe', name)}`, "
+            f"or change it with `{queue_command('update', name)}`"
         ) from error
     _show_summary(made, "declared" if options.get("exist_ok") else "created", as_json=as_json)
 
@@ -190,10 +191,12 @@ def describe(
             f"{found.name} is a {standby.state_text(found.standby_lag)}; it serves no client until `raftq queue promote`"
         )
     if found.config.get("paused"):
-        print_text(f"{found.name} is paused; to deliver again: raftq queue resume {found.name}")
+        print_text(
+            f"{found.name} is paused; to deliver again: {queue_command('resume', found.name)}"
+        )
     _show_counts(found)
     if target := found.config.get("dead_letter_queue"):
-        print_text(f"  forwarded dead letters are counted in `raftq queue describe {target}`")
+        print_text(f"  forwarded dead letters are counted in `{queue_command('describe', target)}`")
     for other, its in sorted(found.subscriptions.items()):
         if other != found.subscription:
             print_text(f"  subscription {other}: {its.depth} unacknowledged, {its.dead} dead")
@@ -360,7 +363,7 @@ def delete(
         try:
             await client.delete_queue(name, force=force)
         except QueueNotEmpty as error:
-            forced = f"raftq queue delete {name} --force"
+            forced = f"{queue_command('delete', name, '--force')}"
             if not (backlogs := deletion.backlogs(await client.describe_queue(name))):
                 raise QueueNotEmpty(f"{error}: {forced}") from error
             raise QueueNotEmpty(

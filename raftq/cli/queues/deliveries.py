@@ -17,6 +17,7 @@ from raftq.cli.framework.output import print_json, print_result, print_text
 from raftq.cli.framework.tables import print_table
 from raftq.client.results import KeyBacklog
 from raftq.limits import MAX_LISTED_KEYS
+from raftq.text.commands import queue_command
 
 _SHOWN_MAX: Final = 60
 """The most characters of a key in the table. JSON has the whole key."""
@@ -32,7 +33,7 @@ def pause(
     ```
     """
     with_client(servers, lambda client: client.pause_queue(name))
-    text = f"paused {name}; to deliver again: raftq queue resume {name}"
+    text = f"paused {name}; to deliver again: {queue_command('resume', name)}"
     print_result(as_json, text, name=name, paused=True)
 
 

@@ -1,13 +1,13 @@
 """Lets a CLI command warn that it creates a subscription. A mistyped one would retain messages unnoticed."""
 
 import asyncio
-import shlex
 from collections.abc import Awaitable
 from contextlib import suppress
 from typing import Final
 
 from raftq.client.results import QueueDescription
 from raftq.errors import RaftqError
+from raftq.text.commands import raftq_command
 
 _LOOK_SECONDS: Final = 2.0
 """Describing a queue needs every partition. Receiving does not, so it must not wait for long."""
@@ -26,10 +26,8 @@ async def is_missing(describing: Awaitable[QueueDescription], subscription: str)
 def describe_new(queue: str, subscription: str, *, has_filter: bool) -> str:
     """Say what a new subscription retains, and how to delete it."""
     kept = "every later message that matches" if has_filter else "every message"
-    names = [queue, subscription]
-    if any(name.startswith("-") for name in names):
-        names.insert(0, "--")
+    command = raftq_command("queue unsubscribe", queue, subscription)
     return (
         f"{subscription} is a new subscription of {queue} and retains {kept} until it is "
-        f"consumed; if it was created by mistake: raftq queue unsubscribe {shlex.join(names)}"
+        f"consumed; if it was created by mistake: {command}"
     )

@@ -34,6 +34,7 @@ from raftq.jobs.core.queues import (
 )
 from raftq.jobs.core.result_log import ResultLog
 from raftq.queue_options import OPTIONS
+from raftq.text.commands import queue_command
 from raftq.text.parsing import parse_duration
 
 log: Final = logging.getLogger("raftq.django")
@@ -161,7 +162,7 @@ def outbox_problem(queue: QueueSummary) -> str | None:
     if not queue.config.get("dedup_window_us"):
         return (
             f"the outbox needs a dedup_window on the queue {queue.name!r}; "
-            f"run `raftq queue update {queue.name} --dedup-window 2h`"
+            f"run `{queue_command('update', queue.name, '--dedup-window', '2h')}`"
         )
     if getattr(queue, "prefer", None) == "availability":
         return (

@@ -28,6 +28,7 @@ from raftq.federation.subscriptions import check_unfiltered
 from raftq.ids import Partition
 from raftq.queue_options import ENCODING_OPTIONS, ORDER_OPTIONS
 from raftq.reserved_names import UPSTREAM_CURSOR_PREFIX
+from raftq.text.commands import queue_command
 from raftq.wire import operations as ops
 
 Load = Counter[tuple[int, str]]
@@ -103,7 +104,7 @@ async def _check_dependents(source: MemberClient, name: str) -> None:
         if cursor.startswith(UPSTREAM_CURSOR_PREFIX):
             raise _LossError(
                 "it is a mirror's target, and the mirror would lose its position; end that with "
-                f"`raftq mirror --remove`, or if its source is gone, `raftq queue cursors {name} --drop {cursor}`"
+                f"`raftq mirror --remove`, or if its source is gone, `{queue_command('cursors', name, '--drop', cursor)}`"
             )
 
 

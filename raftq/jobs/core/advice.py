@@ -3,7 +3,6 @@
 They appear in the warnings of a starting worker and in the pre-deploy check (`--check`).
 """
 
-import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -11,6 +10,7 @@ from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument
 from raftq.federation.queues import FederatedQueue
 from raftq.queue_options import OPTIONS
+from raftq.text.commands import queue_command
 
 
 def how_to_change(queue: QueueSummary, wanted: Mapping[str, Any]) -> str:
@@ -21,7 +21,7 @@ def how_to_change(queue: QueueSummary, wanted: Mapping[str, Any]) -> str:
     changes = _possible_changes(queue, wanted)
     sentences = []
     if changes:
-        commands = (f"`{shlex.join(words)}`" for words in _commands(queue, changes))
+        commands = (f"`{command}`" for command in _commands(queue, changes))
         where = " on each of its clusters" if isinstance(queue, FederatedQueue) else ""
         sentences.append(f"Run {' and then '.join(commands)}{where}")
     if fixed := [name for name in wanted if name not in changes]:
@@ -60,14 +60,14 @@ def _would_accept(queue: QueueSummary, changes: Mapping[str, Any]) -> bool:
     return True
 
 
-def _commands(queue: QueueSummary, changes: Mapping[str, Any]) -> Iterator[list[str]]:
+def _commands(queue: QueueSummary, changes: Mapping[str, Any]) -> Iterator[str]:
     if target := changes.get("dead_letter_queue"):
         options = {**queue.options, **changes}
         inherited: dict[str, Any] = {
             name: options[name] for name in ("max_message_bytes", "encrypted") if name in options
         }
-        yield ["raftq", "queue", "create", target, "--exist-ok", *_flags(inherited)]
-    yield ["raftq", "queue", "update", queue.name, *_flags(changes)]
+        yield queue_command("create", target, "--exist-ok", *_flags(inherited))
+    yield queue_command("update", queue.name, *_flags(changes))
 
 
 def _flags(options: Mapping[str, Any]) -> Iterator[str]:

@@ -31,6 +31,7 @@ from raftq.client.single_flight import SingleFlight
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
 from raftq.jobs.core.queues import TaskQueues, provide_log
 from raftq.jobs.core.settings import RESULTS_LOG
+from raftq.text.commands import queue_command
 from raftq.worker.logs import describe, escape, log
 from raftq.worker.recurring import check_may_send
 
@@ -172,7 +173,7 @@ def result_log_problem(results: QueueSummary, encrypted_queues: list[str]) -> st
     if not results.config.get("index_keys"):
         return "lacks index_keys; delete it, or use another queue_prefix"
     if results.config.get("keep_last"):  # A job's records can arrive in any order.
-        return f"has keep_last, which would remove results; remove that with `raftq queue update {results.name} --keep-last 0`"
+        return f"has keep_last, which would remove results; remove that with `{queue_command('update', results.name, '--keep-last', '0')}`"
     if encrypted_queues and not results.config.get("encrypted"):
         return (
             f"was created without encryption, but the queue {encrypted_queues[0]!r} is encrypted; "

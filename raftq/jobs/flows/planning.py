@@ -15,6 +15,7 @@ from raftq.errors import InvalidArgument
 from raftq.jobs.core.queues import OutgoingCall, check_delay
 from raftq.jobs.definitions import KEEP_RESULT, TaskDefinition
 from raftq.jobs.sizes import check_call_size
+from raftq.text.commands import queue_command
 from raftq.text.parsing import parse_duration
 
 _LONGEST_FLOW: Final = InFlow(id="x" * 140, step=CALLS_MAX)
@@ -47,7 +48,7 @@ def check_queue(outgoing: OutgoingCall, queue: str, options: Mapping[str, Any]) 
 def lacks_window(queue: str) -> str:
     return (
         f"the queue {queue!r} has no dedup_window, so a crash could enqueue a flow's call twice; "
-        f"run `raftq queue update {queue} --dedup-window 1d`"
+        f"run `{queue_command('update', queue, '--dedup-window', '1d')}`"
     )
 
 

@@ -34,6 +34,7 @@ from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import KEEP_RESULT, TaskRegistry
 from raftq.jobs.flows.planning import lacks_window
 from raftq.limits import MAX_MESSAGE_BYTES
+from raftq.text.commands import queue_command
 
 _ASK_SECONDS: Final = 2.0
 """An outage must not hold up `Flow.add` for long."""
@@ -193,7 +194,7 @@ def journal_problem(journal: QueueSummary) -> str | None:
             flag = "--" + option.replace("_", "-")
             return (
                 f"has {option}, which would make flows repeat their steps; remove that with "
-                f"`raftq queue update {journal.name} {flag} 0`"
+                f"`{queue_command('update', journal.name, flag, '0')}`"
             )
     return None
 

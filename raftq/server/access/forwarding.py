@@ -13,6 +13,7 @@ from raftq.server.access.trail import SENT
 from raftq.server.dead_letters.rights import QuotaCharge
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
+from raftq.text.commands import queue_command
 from raftq.wire import operations as ops
 
 
@@ -43,7 +44,7 @@ class ForwardingAccess:
         user = self._policy.user(source.forwarder.user)
         take_over = (
             "another user can take forwarding over with "
-            f"`raftq queue update {source.name} --dead-letter-queue {target}`"
+            f"`{queue_command('update', source.name, '--dead-letter-queue', target)}`"
         )
         if user.name is None:
             raise AccessDenied(f"the user who set up forwarding was deleted; {take_over}")

@@ -6,7 +6,6 @@ counts only while a recent linearizable read has confirmed it (`confirmation.py`
 audit trail.
 """
 
-import shlex
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
@@ -35,6 +34,7 @@ from raftq.server.access.trail import RECEIVED, SENT, THROTTLED, AuditTrail, Usa
 from raftq.server.context import NodeContext
 from raftq.server.routing.confirmation import MetadataConfirmation
 from raftq.server.routing.router import Router
+from raftq.text.commands import raftq_command, with_options
 from raftq.wire import cbor, errors, handshake, reading, requests, transactions
 from raftq.wire import operations as ops
 from raftq.wire.frames import Frame, FrameKind
@@ -428,15 +428,16 @@ def denied(
     permission = "admin" if permission == "registry" else permission
     # DESCRIBE is no grant of its own: any permission on the queue allows it.
     lacks = "has no permission" if permission == DESCRIBE else f"lacks the {permission} permission"
-    command = f"raftq user grant {user} {'receive' if permission == DESCRIBE else permission}"
+    command = raftq_command("user grant", user, "receive" if permission == DESCRIBE else permission)
     choice = ", or grant send or manage instead" if permission == DESCRIBE else ""
     if isinstance(queue, int):
         return AccessDenied(f"user {user!r} {lacks} on the queue with id {queue}")
     if queue is not None and subscription is not None:
         lacks += f" on subscription {subscription!r} of queue {queue!r}"
-        command += f" --queues {shlex.quote(queue + SEPARATOR + subscription)}"
+        command = with_options(command, ["--queues", queue + SEPARATOR + subscription])
     elif queue is not None:
-        lacks, command = f"{lacks} on queue {queue!r}", f"{command} --queues {shlex.quote(queue)}"
+        lacks += f" on queue {queue!r}"
+        command = with_options(command, ["--queues", queue])
     return AccessDenied(f"user {user!r} {lacks}; an administrator can run `{command}`{choice}")
 
 

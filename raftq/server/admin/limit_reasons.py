@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from raftq.queue.config import QueueConfig
 from raftq.queue.state.throttle import DELIVERY_RATE, MAX_IN_FLIGHT, PAUSED
+from raftq.text.commands import queue_command
 from raftq.text.rates import parse_rate
 from raftq.wire import operations as ops
 
@@ -30,7 +31,7 @@ def limit_reasons(
 ) -> Iterator[Finding]:
     rows = status.get("limited", ())
     if config.paused or any(option == PAUSED for _, option, _ in rows):
-        text = f"the queue is paused, with {ready} ready; sends go on. Resume it with `raftq queue resume {queue}`"
+        text = f"the queue is paused, with {ready} ready; sends go on. Resume it with `{queue_command('resume', queue)}`"
         yield PAUSED, text, {"ready": ready}
         return
     rate = parse_rate(config.delivery_rate, DELIVERY_RATE)
@@ -58,6 +59,6 @@ def _reached(queue: str, config: QueueConfig, option: str, waiting: dict[int, in
             f"partition {names} is used up"
         )
     flag = option.replace("_", "-")
-    text += f". To allow more, raise it with `raftq queue update {queue} --{flag}`"
+    text += f". To allow more, raise it with `{queue_command('update', queue, '--' + flag)}`"
     limit = float(parse_rate(stored, option)) if isinstance(stored, str) else stored
     return option, text, {"limit": limit, "ready": ready, "partitions": partitions}

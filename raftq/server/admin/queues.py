@@ -47,6 +47,7 @@ from raftq.server.routing.request import Request
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.subscriptions import filter_label
+from raftq.text.commands import queue_command, raftq_command
 from raftq.wire import cbor
 from raftq.wire import operations as ops
 
@@ -213,8 +214,8 @@ class QueueOperations:
         other = present.config.get("dead_letter_queue")
         waits = (
             f"{name!r} is being deleted, but its dead letters must first be forwarded to "
-            f"{other!r}: `raftq queue describe {name}` shows what blocks them, `raftq dead "
-            f"purge {name}` discards them"
+            f"{other!r}: `{queue_command('describe', name)}` shows what blocks them, "
+            f"`{raftq_command('dead purge', name)}` discards them"
         )
         await call.until(is_gone_or_refused, waits if other else LEADERLESS)
         if (found := call.metadata.queue_by_id(reply.queue)) and found.refusal:

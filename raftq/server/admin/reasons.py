@@ -52,6 +52,7 @@ from raftq.server.stats.failures import (
 )
 from raftq.server.stats.lease_clients import RECENT_MICROS
 from raftq.server.stats.rates import WINDOW_SECONDS
+from raftq.text.commands import queue_command, raftq_command
 from raftq.text.plurals import counted
 from raftq.wire import operations as ops
 from raftq.wire.operations.internal import FullPartition
@@ -391,9 +392,9 @@ def _deleted(state: SubscriptionSituation, other: str) -> QueueReason:
     dead = sum(row["dead"] for row in state.counts)
     if other and dead:
         text += (
-            f", but {counted(dead, 'dead letter')} must first be forwarded to {other!r}: `raftq queue "
-            f"describe {state.queue}` shows what blocks them, `raftq dead purge "
-            f"{state.queue}` discards them"
+            f", but {counted(dead, 'dead letter')} must first be forwarded to {other!r}: "
+            f"`{queue_command('describe', state.queue)}` shows what blocks them, "
+            f"`{raftq_command('dead purge', state.queue)}` discards them"
         )
     return QueueReason("deleting", text, {"dead": dead, "dead_letter_queue": other or None})
 
@@ -444,7 +445,7 @@ def _no_leader(group: LeaderlessGroup) -> QueueReason:
 
 
 def standby(queue: str) -> QueueReason:
-    text = f"it is a standby copy; use the primary, or fail over with `raftq queue promote {queue}`"
+    text = f"it is a standby copy; use the primary, or fail over with `{queue_command('promote', queue)}`"
     return QueueReason("standby", text, {})
 
 
@@ -620,7 +621,9 @@ def _empty(state: SubscriptionSituation, total: _SubscriptionTotals) -> QueueRea
             f"headers {describe_filter(total.filter)}"
         )
     if total.dead:
-        text += f". {total.dead} dead-lettered: `raftq dead list {state.queue}` shows why"
+        text += (
+            f". {total.dead} dead-lettered: `{raftq_command('dead list', state.queue)}` shows why"
+        )
     if state.dead_letter_queue:
         text += f". Dead letters go to the queue {state.dead_letter_queue!r}"
     return QueueReason("empty", text, {"settled": total.settled, "dead": total.dead})

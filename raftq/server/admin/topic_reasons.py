@@ -4,7 +4,6 @@ One subscription's backlog can fill the queue for all of them. And a filter can 
 messages only because a header has the wanted value in another type, such as "7" for 7.
 """
 
-import shlex
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -12,6 +11,7 @@ from raftq.filters.near_misses import NearMiss
 from raftq.queue.config import REJECT
 from raftq.queue.producing.largest_backlog import largest_backlog
 from raftq.queue.state.partition import Partition
+from raftq.text.commands import queue_command
 from raftq.text.plurals import counted
 from raftq.wire.operations.internal import FullPartition
 
@@ -52,7 +52,7 @@ def queue_full_text(queue: str, overflow: str, full: FullPartition) -> str:
         effect = "a message that does not fit is refused, whichever wants it"
     else:
         effect = "new messages evict the oldest of any"
-    command = shlex.join(["raftq", "queue", "why", queue, f"--subscription={name}"])
+    command = queue_command("why", queue, f"--subscription={name}")
     return (
         f"subscription {name!r} fills the queue, with {counted(full['messages'], 'message')} in "
         f"partition {full['partition']}, which uses {full['used']} of the {full['limit']} that "

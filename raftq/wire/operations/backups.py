@@ -11,6 +11,7 @@ from typing import Annotated, Any, NotRequired, TypedDict
 
 from raftq.ids import GroupId, QueueId
 from raftq.limits import KIB, MIB, SECOND
+from raftq.text.commands import queue_command
 from raftq.wire.operations.declaration import (
     Empty,
     Field,
@@ -259,5 +260,5 @@ def unfinished_restore(queue: str, backup: str) -> str:
     """Return the error message for a queue whose restore has not finished, with the remedy."""
     return (
         f"queue {queue!r} is being restored from backup {backup}; if `raftq backup restore` was "
-        f"interrupted, repeat it with --skip-existing, or run `raftq queue delete {queue} --force`"
+        f"interrupted, repeat it with --skip-existing, or run `{queue_command('delete', queue, '--force')}`"
     )

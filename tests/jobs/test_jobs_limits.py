@@ -1,0 +1,147 @@
+"""Values at and beyond the limits on nesting and size."""
+
+import json
+import tracemalloc
+from dataclasses import dataclass
+
+import jobs_world as world
+import pytest
+from jobs_world import working
+from support.waiting import until
+from typer.testing import CliRunner
+
+from raftq.calls.format import Call, encode
+from raftq.calls.reading import call_in, with_all_arguments
+from raftq.cli.main import app as command_line
+from raftq.errors import InvalidArgument, InvalidCall, JobFailed, MessageTooLarge
+from raftq.jobs.reporting import ProgressReporter
+from raftq.limits import MAX_DECODED_VALUES, MAX_NESTING, MIB
+
+cluster, client, prefix = world.cluster, world.client, world.prefix
+create, jobs = world.create, world.jobs
+
+
+@dataclass
+class Link:
+    next: "Link | None" = None
+
+
+def nested(levels, wrap=lambda value: [value]):
+    value = None
+    for _ in range(levels):
+        value = wrap(value)
+    return value
+
+
+def echo(value):
+    return value
+
+
+def echo_link(value: Link) -> Link:
+    return value
+
+
+SHAPES = {
+    "lists": (echo, lambda value: [value]),
+    "dicts": (echo, lambda value: {"a": value}),
+    "dataclasses": (echo_link, Link),
+}
+
+
+def shown(cluster, *words):
+    result = CliRunner().invoke(command_line, ["job", *words, "--url", cluster.url])
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+@pytest.mark.parametrize(("function", "wrap"), SHAPES.values(), ids=SHAPES)
+def test_the_deepest_value_passes_the_worker_and_the_tools(cluster, jobs, function, wrap):
+    task = jobs.task(name="echo", keep_result=True)(function)
+    value = nested(MAX_NESTING, wrap)
+    job = task.enqueue(value)
+    with jobs.flow() as flow:
+        flow.add(task, value)
+    with working(jobs):
+        assert job.result(timeout=60) == value
+        assert flow.job.result(timeout=60) == [value] or flow.job.result() == value
+    row = json.loads(shown(cluster, "show", job.id, "--json"))
+    assert row["args"] == [row["result"]]
+    assert json.dumps(row["result"]) in shown(cluster, "show", job.id)
+
+
+@pytest.mark.parametrize("levels", [MAX_NESTING + 1, 986, 5_000])
+@pytest.mark.parametrize(("function", "wrap"), SHAPES.values(), ids=SHAPES)
+def test_a_deeper_argument_is_refused(jobs, function, wrap, levels):
+    task = jobs.task(name="echo")(function)
+    with pytest.raises(InvalidCall, match="nested too deeply"):
+        task.enqueue(value=nested(levels, wrap))
+    with pytest.raises(InvalidCall, match="nested too deeply"), jobs.flow() as flow:
+        flow.add(task, nested(levels, wrap))
+
+
+def test_a_deeper_result_is_refused(jobs):
+    job = jobs.task(name="make", keep_result=True)(lambda: nested(MAX_NESTING + 1)).enqueue()
+    with working(jobs), pytest.raises(JobFailed, match=f"at most {MAX_NESTING} levels"):
+        job.result(timeout=60)
+
+
+def test_a_deeper_job_of_an_earlier_release_runs_and_reports_its_failure(jobs, client, prefix):
+    seen = []
+
+    def fail(value):
+        seen.append(value)
+        raise ValueError
+
+    report = jobs.task(name="report")(lambda value: seen.append(value))  # noqa: PLW0108
+    jobs.task(name="fail", on_failure=report, delivery_limit=1)(fail)
+    report.enqueue(1)
+    client.send(f"{prefix}default", encode(Call(task="fail", id="old", args=[nested(700)])))
+    with working(jobs):
+        until(lambda: len(seen) == 3)
+    assert seen.count(nested(700)) == 2
+
+
+def test_what_exceeds_a_limit_is_refused_before_it_is_copied(jobs, client, prefix):
+    task = jobs.task(name="echo")(echo)
+    task.enqueue(1)
+    queue, text, buffer = f"{prefix}default", "x" * 40 * MIB, bytearray(40 * MIB)
+    shared = nested(30, lambda value: [value, value])
+    report = ProgressReporter().report
+    refusals = [
+        (InvalidArgument, lambda: report(1, None, text)),
+        (InvalidArgument, lambda: report(1, None, shared)),
+        (InvalidArgument, lambda: client.send(queue, b"", headers={"a": text})),
+        (InvalidArgument, lambda: client.reader(queue, cursor=text)),
+        (InvalidArgument, lambda: task.using(key=text)),
+        (MessageTooLarge, lambda: task.enqueue([text] * 50)),
+        (MessageTooLarge, lambda: client.send(queue, buffer)),
+    ]
+    for number, (error, call) in enumerate(refusals):
+        tracemalloc.start()
+        try:
+            with pytest.raises(error):
+                call()
+            assert tracemalloc.get_traced_memory()[1] < 20 * MIB, number
+        finally:
+            tracemalloc.stop()
+
+
+@pytest.mark.parametrize("odd", [1, float("-inf"), "\ud800", "NaN \\ud800"])
+def test_a_call_with_very_many_values_keeps_its_identity(odd):
+    args = [[odd, *range(MAX_DECODED_VALUES)]]
+    body = encode(Call(task="NaN\ud800", id="Infinity", args=args, kwargs={"a": odd}, priority=3))
+    call = call_in(body)
+    assert (call.task, call.id, call.priority) == ("NaN\ud800", "Infinity", 3)
+    assert call.kwargs == {"a": odd}
+    assert call.args[0].startswith("(too large to show) [[")
+    assert with_all_arguments(call, body).args == args
+
+
+def test_the_commands_print_all_of_a_large_argument_and_result(cluster, jobs, prefix):
+    value = list(range(2 * MAX_DECODED_VALUES))
+    job = jobs.task(name="echo", keep_result=True)(echo).enqueue(value)
+    assert json.loads(shown(cluster, "list", f"{prefix}default", "--json"))["args"] == [value]
+    with working(jobs):
+        job.result(timeout=60)
+    row = json.loads(shown(cluster, "show", job.id, "--json"))
+    assert (row["args"], row["result"]) == ([value], value)
