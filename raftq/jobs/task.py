@@ -22,6 +22,7 @@ from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry, chec
 from raftq.jobs.job import Job, JobBackend
 from raftq.jobs.values.refusals import FLATTEN
 from raftq.jobs.values.value_free import hiding_values, value_free_text, with_value_free
+from raftq.limits import MAX_KEY_BYTES
 from raftq.text.parsing import Duration
 
 Arguments = ParamSpec("Arguments")
@@ -129,6 +130,8 @@ class Task(Generic[Arguments, Result]):
             check_priority(priority)
             overrides = overrides._replace(priority=priority)
         if key is not None:
+            # Of a text that is too long, no more is encoded than shows that.
+            key = key[: MAX_KEY_BYTES + 1] if isinstance(key, str) else key
             overrides = overrides._replace(key=key_bytes(key, "key"))
             checked_key(overrides.key)
         if queue is not None:

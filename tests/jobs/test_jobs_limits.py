@@ -63,7 +63,7 @@ def test_the_deepest_value_passes_the_worker_and_the_tools(cluster, jobs, functi
         flow.add(task, value)
     with working(jobs):
         assert job.result(timeout=60) == value
-        assert flow.job.result(timeout=60) == [value] or flow.job.result() == value
+        assert flow.job.result(timeout=60) == value
     row = json.loads(shown(cluster, "show", job.id, "--json"))
     assert row["args"] == [row["result"]]
     assert json.dumps(row["result"]) in shown(cluster, "show", job.id)
