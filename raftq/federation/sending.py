@@ -27,6 +27,7 @@ from raftq.federation.single_messages import EncodedMessages, SingleMessages, fi
 from raftq.outcomes import combined
 from raftq.placement.federation import Layout
 from raftq.task_groups import finish_all
+from raftq.text.commands import raftq_command
 
 _TURNS_MAX: Final = 1_000
 """The queues whose round-robin position is remembered. Others begin with a random part."""
@@ -312,5 +313,5 @@ def moving_error(queue: str, layout: Layout) -> Busy:
     target = layout.move.target if layout.move else "NAME"
     return Busy(
         f"queue {queue!r} is being moved; if the move was interrupted, finish it with "
-        f"`raftq federation move {queue} --to {target}`"
+        f"`{raftq_command('federation move', queue, options=['--to', target])}`"
     )

@@ -1,7 +1,8 @@
 """Writes the shell commands that `raftq cluster check` suggests for removing each risk."""
 
-import shlex
 from typing import Final, NamedTuple
+
+from raftq.text.commands import raftq_command
 
 RESTART: Final = "sudo systemctl restart raftq"
 
@@ -19,8 +20,4 @@ class Remedies(NamedTuple):
 
     def raftq(self, command: str, *names: str) -> str:
         """Return a command line. `command` is shell text, and `names` are quoted, as users chose them."""
-        if any(name.startswith("-") for name in names):
-            words = [*self.connection, "--", *names]
-        else:
-            words = [*names, *self.connection]
-        return f"raftq {command} {shlex.join(words)}".rstrip()
+        return raftq_command(command, *names, options=self.connection)

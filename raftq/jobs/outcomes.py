@@ -84,8 +84,8 @@ class JobOutcome(msgspec.Struct, kw_only=True):
         """Return the record with the task's return value, or with an error if the value cannot be stored."""
         try:
             check_values([value])
-        except (NestedTooDeeply, MessageTooLarge) as error:
-            return self._without_value(error).encode()
+        except (NestedTooDeeply, MessageTooLarge) as error:  # Neither quotes the value.
+            return self._without_value(describe(error)).encode()
         if not may_name_class(returns):
             with suppress(Exception):  # A plain result is not searched for typed values.
                 return msgspec.structs.replace(self, value=value).encode()

@@ -237,9 +237,8 @@ def _check_limits(call: Call) -> None:
     try:
         check_values([*call.args, *call.kwargs.values()])
     except NestedTooDeeply as error:
-        raise InvalidCall(
-            f"an argument of {call.task} cannot be sent: {error}. {FLATTEN}"
-        ) from None
+        text = f"an argument of {call.task} cannot be sent: {error}. {FLATTEN}"
+        raise with_value_free(InvalidCall(text), text) from None
 
 
 def read_on_failure(given: object, tasks: TaskRegistry) -> OnFailure | None:

@@ -17,7 +17,7 @@ from raftq.metadata.departures import moved_error
 from raftq.metadata.records import OUTSIDE, QueueDeparture
 from raftq.metadata.watched import ABSENT, PreviousRows
 from raftq.reserved_names import MOVE_LABEL, RESTORE_LABEL
-from raftq.text.commands import queue_command
+from raftq.text.commands import queue_command, raftq_command
 from raftq.wire import operations as ops
 
 DELETED_NAMES_MAX: Final = 1_000
@@ -237,7 +237,7 @@ class MetadataView:
             if row.move and isinstance(error, Busy) and " is moving" in text:
                 return (
                     f"queue {row.name!r} is paused while it moves to {row.destination}; if that "
-                    f"lasts, repeat `raftq federation move {row.name}` or run it with --cancel"
+                    f"lasts, repeat `{raftq_command('federation move', row.name)}` or run it with --cancel"
                 )
 
         def named(found: re.Match[str]) -> str:

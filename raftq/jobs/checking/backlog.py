@@ -4,7 +4,6 @@
 """
 
 import re
-import shlex
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -15,6 +14,7 @@ from raftq.calls.ids import JobId
 from raftq.client.message import BaseMessage
 from raftq.jobs.checking.deployment import Deployment, Incompatibility
 from raftq.jobs.core.findings import Finding
+from raftq.text.commands import quoted, raftq_command
 from raftq.text.plurals import counted
 
 _GROUPS_MAX: Final = 200
@@ -112,10 +112,12 @@ class Backlog:
         misfit = group.misfit
         text = (
             f"{self._location} has {counted(group.count, 'job', grouped=True)} of "
-            f"{group.task:.200}, such as {group.first_id:.200}: {misfit.reason}"
+            f"{group.task:.200}, such as {quoted(group.first_id)}: {misfit.reason}"
         )
         remedy = misfit.remedy
         if misfit.kind == "problem" and not self.is_outbox and _PLAIN_NAME.fullmatch(group.task):
-            selection = shlex.join(["--queue", self.queue, "--task", group.task])
-            remedy += f". Or drop all waiting jobs of the task with `raftq job cancel {selection}`"
+            cancel = raftq_command(
+                "job cancel", options=["--queue", self.queue, "--task", group.task]
+            )
+            remedy += f". Or drop all waiting jobs of the task with `{cancel}`"
         return Finding(misfit.kind, misfit.name, self.queue, text, remedy)

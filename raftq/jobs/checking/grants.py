@@ -4,7 +4,6 @@ A missing permission is a problem if the worker needs it to run jobs, and a note
 needs it. Each finding includes the command that grants the permission, or that creates a missing log.
 """
 
-import shlex
 from collections.abc import Iterable, Iterator
 
 from raftq.calls.log_encryption import has_encrypted_sibling
@@ -23,6 +22,7 @@ from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.jobs.flows.consumer import NEEDED_GRANTS
 from raftq.security.permissions import User
+from raftq.text.commands import raftq_command
 
 
 def grant_findings(
@@ -161,6 +161,8 @@ def _remedy(user: User, needs: list[WorkerPermission]) -> str:
     commands = []
     for queue in dict.fromkeys(need.queue for need in needs):
         permissions = [need.permission for need in needs if need.queue == queue]
-        arguments = shlex.join([user.name or "", *permissions, "--queues", queue])
-        commands.append(f"`raftq user grant {arguments}`")
+        grant = raftq_command(
+            "user grant", user.name or "", *permissions, options=["--queues", queue]
+        )
+        commands.append(f"`{grant}`")
     return f"As an administrator, run {' and '.join(commands)}"

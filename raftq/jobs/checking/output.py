@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -15,6 +14,7 @@ from rich.progress import Progress as Bars
 from raftq.client.transport.url import DEFAULT_PORT, VARIABLE, parse_url
 from raftq.jobs.checking.gather import Progress
 from raftq.jobs.checking.report import CheckReport
+from raftq.text.commands import with_options
 from raftq.text.plurals import counted
 from raftq.worker.logs import escape
 
@@ -50,10 +50,10 @@ def for_cluster(report: CheckReport, url: str | None) -> CheckReport:
         return report
     servers = parse_url(url)
     scheme = "raftqs" if servers.tls else "raftq"
-    address = shlex.quote(f"{scheme}://{','.join(map(str, servers.addresses))}")
+    address = f"{scheme}://{','.join(map(str, servers.addresses))}"
 
     def completed(text: str) -> str:
-        return _COMMAND.sub(lambda found: f"`{found[1]} --url {address}`", text)
+        return _COMMAND.sub(lambda found: f"`{with_options(found[1], ['--url', address])}`", text)
 
     findings = [
         each._replace(text=completed(each.text), remedy=completed(each.remedy))

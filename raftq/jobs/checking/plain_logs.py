@@ -5,7 +5,6 @@ cannot see the encrypted queue stores its arguments in a plain plan before any w
 encrypted tasks only lack a feature.
 """
 
-import shlex
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -22,6 +21,7 @@ from raftq.calls.log_names import (
 from raftq.client.results import QueueSummary
 from raftq.jobs.checking.deployment import Deployment
 from raftq.jobs.core.findings import Finding, Kind
+from raftq.text.commands import queue_command
 
 _FOR_FLOWS: Final = (RESULTS_LOG, JOURNAL_LOG, FLOWS_QUEUE)
 _CONSEQUENCES: Final = {
@@ -62,7 +62,7 @@ def plain_log_findings(
 def _remedy(prefix: str, name: str) -> str:
     """Return how to replace the log. A running process could create it again between the two commands."""
     wait = "Let all flows end, stop" if name in _FOR_FLOWS else "Stop"
-    delete = f"`raftq queue delete {shlex.quote(prefix + name)} --force`"
+    delete = f"`{queue_command('delete', prefix + name, '--force')}`"
     create = "a worker with the key and the permission manage then creates it with encryption"
     if name in CREATE_FLAGS:
         create = f"then run `{create_command(prefix, name, is_encrypted=True)}`"
