@@ -19,8 +19,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, Self
 
-from raftq.batch import Batch, read_header
-from raftq.batch.format import unpacked_bytes
+from raftq.batch import Batch, read_header, unpacked_bytes
 from raftq.batch.returned import addressee_of
 from raftq.client.client import BaseClient
 from raftq.client.compat import older_nodes

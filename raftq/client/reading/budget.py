@@ -24,7 +24,7 @@ class HistoryBudget:
         self._used = 0
 
     def charge(self, message: BaseMessage) -> None:
-        """Raises: MessageTooLarge."""
+        """Count a message that the read keeps. Raises: MessageTooLarge."""
         if self._limit is None:
             return
         detach(message)

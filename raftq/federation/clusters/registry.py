@@ -51,6 +51,7 @@ from raftq.placement.federation import (
 from raftq.placement.shards import ShardMap
 from raftq.redaction import printable
 from raftq.task_groups import cancel_all, together
+from raftq.text.commands import raftq_command
 from raftq.wire import operations as ops
 
 REFRESH_SECONDS: Final = 0.5
@@ -334,7 +335,7 @@ class Registry:
             self._forget(name)
             raise QueueNotFound(
                 f"the federation has no queue {name!r}; create it with "
-                f"`raftq federation create {name}`, or see `raftq federation status`"
+                f"`{raftq_command('federation create', name)}`, or see `raftq federation status`"
             )
         return found[0]
 

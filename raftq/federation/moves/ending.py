@@ -29,6 +29,7 @@ from raftq.ids import QueueId
 from raftq.placement.federation import Move, QueueRecord
 from raftq.redaction import printable
 from raftq.reserved_names import MOVE_LABEL
+from raftq.text.commands import raftq_command
 from raftq.wire import operations as ops
 
 _LABEL_OPTION: Final = f"label:{MOVE_LABEL}"
@@ -37,9 +38,10 @@ _POLL_SECONDS: Final = 0.02
 
 
 def advice(name: str, target: str) -> str:
+    command = raftq_command("federation move", name, options=["--to", target])
     return (
-        f"queue {name!r} may be paused by an interrupted move; run `raftq federation move {name} "
-        f"--to {target}`, or the same with --cancel in place of --to"
+        f"queue {name!r} may be paused by an interrupted move; run `{command}`"
+        ", or the same with --cancel in place of --to"
     )
 
 
