@@ -355,3 +355,15 @@ def test_a_duplicate_keeps_its_result_when_a_restored_queue_forgets_the_task(
         monkeypatch.setattr(BaseClient, "message_status", AsyncMock(return_value=[fates.UNKNOWN]))
         assert seen(duplicate) == ("SUCCESSFUL",)
         assert duplicate.return_value == "original"
+
+
+def test_a_record_cannot_fetch_the_error_of_another_applications_task(echo, client, prefix):
+    def status_in(name, owner):
+        queue = client.create_queue(prefix + name, labels={"raftq-jobs": owner})
+        client.send(queue.name, b"task")
+        client.receive(queue.name, wait=30)[0].nack(reject=True, reason="private")
+        position = fates.TaskPosition(queue=queue.name, queue_id=queue.id, partition=0, offset=0)
+        return echo.get_backend()._status_at(position)
+
+    assert status_in("former", prefix).error == "private"
+    assert status_in("eu.default", prefix + "eu.") == fates.UNKNOWN

@@ -216,3 +216,23 @@ def test_a_flow_in_queues_without_labels_is_shown_retried_and_aborted(cluster, c
         assert client.describe_queue(prefix + "default").ready == 1
         command("job", "abort", job.id)
         assert client.describe_queue(prefix + "default").depth == 0
+
+
+def test_an_error_that_release_0_8_has_stored_is_shown_as_it_is(cluster, client, prefix):
+    site = Neighbours(cluster, client, prefix, prefix, is_labeled=True)
+    site.fail_job()
+    flow = site.forge_flow()
+    error = f"step 1 has failed: pay ({site.job_id}): rejected: {SECRET}"
+    client.receive(prefix + "raftq-flows", wait=30)[0].nack(reject=True, reason=error)
+    assert json.loads(site.command("job", "show", flow))["error"] == error
+
+
+def test_a_plain_on_failure_gets_no_error_of_an_encrypted_job(cluster, prefix):
+    keys = {prefix + "cards": bytes(32)}
+    with closing(Jobs(cluster.url, queue_prefix=prefix, encryption_keys=keys)) as jobs:
+        album = jobs_album.Album(jobs, queue="cards")
+        album.broken.add(0)
+        job = album.start(1)
+        with working(jobs):
+            assert "photo 0 is broken" in failure_of(job).error
+            assert until(lambda: album.failures)[0].error.endswith("rejected")

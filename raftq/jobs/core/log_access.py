@@ -10,8 +10,8 @@ import time
 from functools import lru_cache, partial
 from typing import Any, Final
 
+from raftq.calls.grants import current_user
 from raftq.client.client import BaseClient
-from raftq.client.compat.older_nodes import lacks_operation
 from raftq.client.single_flight import SingleFlight
 from raftq.errors import AccessDenied, RaftqError
 from raftq.worker.logs import describe, escape, log
@@ -22,12 +22,7 @@ _GRANT_SECONDS: Final = 10.0
 
 async def is_granted(client: BaseClient[Any], permission: str | None, queue: str) -> bool:
     """Return whether the client's user has this permission on the queue, or for None may see it. Raises: RaftqError."""
-    try:
-        user = await client.whoami()
-    except RaftqError as error:
-        if not lacks_operation(error):
-            raise
-        return True  # Such a node has no users.
+    user = await current_user(client)
     return user.sees(queue) if permission is None else user.may(permission, queue)
 
 
