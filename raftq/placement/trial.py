@@ -66,11 +66,16 @@ class TrialResults:
     def faults(self) -> Faults:
         """Which end of each failed connection is at fault, as far as that can be told.
 
-        A node that fails for itself too is set aside first, because a bad certificate also fails its
-        own calls. Of the rest, either callers or targets are blamed, whichever explains more.
+        The clear cases are set aside first, or their failed calls would count against healthy targets:
+        nodes that fail for themselves too, and then those that fail in both directions, unless all do.
+        Of the rest, either callers or targets are blamed, whichever explains more.
         """
         certain = self.unreachable_for_itself & self._always_failing(is_target=True, least=1)
         # One failure alone could be the fault of either end.
+        isolated = self._always_failing(is_target=True, least=2, aside=certain)
+        isolated &= self._always_failing(is_target=False, least=2, aside=certain)
+        if self.responding - certain - isolated:
+            certain |= isolated
         targets = self._always_failing(is_target=True, least=2, aside=certain)
         callers = self._always_failing(is_target=False, least=2, aside=certain)
         return min(

@@ -247,6 +247,17 @@ def test_of_two_failed_nodes_one_may_stop_but_not_the_healthy_one(contexts, faul
         assert ward.may_stop(sick[0])
 
 
+def test_the_failed_calls_of_two_nodes_do_not_let_their_healthy_target_stop(contexts):
+    with Ward(contexts) as ward:
+        ward.inflict("cannot_call", "n1")
+        ward.inflict("replaced", "n3")
+        first, second = failures(ward.check())
+        assert first.startswith("No peer can connect to node n3 ")
+        assert second.startswith("Node n1 cannot connect to n2 ")
+        assert not ward.may_stop("n2", 5)
+        assert ward.may_stop("n3")
+
+
 def test_a_link_that_fails_one_way_lets_either_end_stop_but_not_the_third_node(contexts):
     with Ward(contexts) as ward:
         ward.fabric.firewall["n3", "n1"] = "refuse"

@@ -183,7 +183,9 @@ def _groups_that_need(
             return False
         # No majority has passed, with or without this machine. If no failed node could stop now, none could be
         # repaired. But one that can write may be what keeps the group serving, over its open connections.
-        if trial.pending or not stopping <= trial.suspects:
+        # Either end of a failed link may be healthy, so the nodes that are clearly at fault go first.
+        to_repair = trial.failed & (staying | stopping) or trial.suspects
+        if trial.pending or not stopping <= to_repair:
             return False
         writing = (staying & trial.responding) - trial.disks.keys()
         return stopping <= trial.disks.keys() or len(writing) > half

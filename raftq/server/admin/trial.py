@@ -12,10 +12,9 @@ Rules
 """
 
 import asyncio
-from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from raftq import levels
 from raftq.errors import RaftqError
@@ -23,6 +22,7 @@ from raftq.limits import SECOND
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import NodeCalls
 from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.eager import EagerSignal
 from raftq.server.routing.server_call import ServerCall
 from raftq.task_groups import together
 from raftq.wire import operations as ops
@@ -45,7 +45,7 @@ class _Trial:
     links: dict[str, int]
     """The peers to try, each with the epoch of its link."""
     result: ops.NodeTrial
-    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    ended: asyncio.Future[None]
     ended_at: int = 0
 
 
@@ -72,9 +72,7 @@ class TrialOperations:
     @serves(ops.NODE_TRIAL)
     async def _node_trial(self, _call: ServerCall, _fields: ops.Empty) -> ops.NodeTrial:
         trial = self._current()
-        if not trial.ended.is_set():
-            # A handler starts outside any task, where `asyncio.timeout` does not work.
-            await self._calls.spawn(_wait_briefly(trial))
+        await _wait(trial.ended, RESPONSE_SECONDS)
         result, links = trial.result.copy(), self._links()
         peers = {name: why for name, why in result["peers"].items() if name in links}
         result["peers"] = peers
@@ -103,11 +101,11 @@ class TrialOperations:
         result = ops.NodeTrial(peers={}, is_pending=True)
         if latest is not None:
             age_micros = self._context.now() - latest.ended_at
-            if not latest.ended.is_set() or (age_micros < FRESH_MICROS and latest.links == links):
+            if not latest.ended.done() or (age_micros < FRESH_MICROS and latest.links == links):
                 return latest
             if age_micros < _FAILURE_MICROS:
                 result = _failures(latest.result)
-        trial = self._latest = _Trial(links, result)
+        trial = self._latest = _Trial(links, result, self._context.loop.create_future())
         self._calls.spawn(self._run(trial))
         return trial
 
@@ -131,7 +129,7 @@ class TrialOperations:
                 )
         finally:
             trial.ended_at = self._context.now()
-            trial.ended.set()
+            trial.ended.set_result(None)
 
     async def _write(self, seconds: float) -> str | None:
         """Try the disk. Return why that failed, or None."""
@@ -140,23 +138,32 @@ class TrialOperations:
         self._is_writing = True
         written: asyncio.Future[OSError | None] = self._context.loop.create_future()
         self._context.environment.disk.try_write(partial(self._written, written))
-        try:
-            async with asyncio.timeout(seconds):
-                error = await written
-        except TimeoutError:
+        await _wait(written, seconds)
+        if not written.done():
             return f"a write and sync took more than {seconds:.0f} s"
+        error = written.result()
         return None if error is None else error.strerror or str(error)
 
     def _written(self, written: asyncio.Future[OSError | None], error: OSError | None) -> None:
         self._is_writing = False
-        if not written.done():
-            written.set_result(error)
+        written.set_result(error)
 
 
-async def _wait_briefly(trial: _Trial) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(RESPONSE_SECONDS):
-            await trial.ended.wait()
+async def _wait(future: asyncio.Future[Any], seconds: float) -> None:
+    """Wait until the future is done or the time has passed. The future is never cancelled."""
+    loop = future.get_loop()
+    woken = EagerSignal[None](loop=loop)
+
+    def wake(*_: object) -> None:
+        woken.set(None)
+
+    timer = loop.call_later(seconds, wake)
+    future.add_done_callback(wake)
+    try:
+        await woken
+    finally:
+        timer.cancel()
+        future.remove_done_callback(wake)
 
 
 def _failures(result: ops.NodeTrial) -> ops.NodeTrial:
