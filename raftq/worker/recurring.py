@@ -14,9 +14,9 @@ from datetime import UTC
 from typing import Any, Final
 
 from raftq.backoff import Backoff
+from raftq.calls.grants import current_user
 from raftq.client.api import ClientOptions
 from raftq.client.client import AsyncClient, BaseClient
-from raftq.client.compat.older_nodes import lacks_operation
 from raftq.client.consuming.reconnect import Reconnector
 from raftq.client.ports import SECOND_US, Outside, real_outside
 from raftq.client.producing.receipts import Receipt
@@ -29,7 +29,6 @@ from raftq.federation.queues import FederatedQueue
 from raftq.filters import FilterValue
 from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.reserved_names import SCHEDULE_HEADER, SCHEDULED_AT_HEADER
-from raftq.security.permissions import UNRESTRICTED, User
 from raftq.task_groups import together
 from raftq.text.commands import queue_command, raftq_command
 from raftq.wire import operations as ops
@@ -77,19 +76,9 @@ class _FederatedScheduleClient(AsyncFederatedClient):
         await self._on_available((await self.get_queue(schedule.queue)).clusters, check)
 
 
-async def user_of(client: BaseClient[Any]) -> User:
-    """Return the client's user with their grants. Raises: RaftqError."""
-    try:
-        return await client.whoami()
-    except RaftqError as error:
-        if not lacks_operation(error):
-            raise
-        return UNRESTRICTED  # Such a node has no users.
-
-
 async def check_may_send(client: BaseClient[Any], queue: str) -> None:
     """Check that the user may send to the queue, and has its encryption key. Raises: AccessDenied."""
-    user = await user_of(client)
+    user = await current_user(client)
     if not user.may("send", queue):
         raise AccessDenied(
             f"user {user.name!r} may not send to queue {queue!r}; an administrator can run "

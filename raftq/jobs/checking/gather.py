@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
+from raftq.calls.grants import current_user
 from raftq.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.client.api import QueueClient
 from raftq.client.client import BaseClient
@@ -28,7 +29,6 @@ from raftq.jobs.checking.deployment import Deployment
 from raftq.jobs.checking.plans import FlowBacklog
 from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.security.permissions import User
-from raftq.worker.recurring import user_of
 
 Progress = Callable[[int, int], None]
 """Takes the number of jobs that were read so far, and their total."""
@@ -56,7 +56,7 @@ async def gather(
     """Read everything that `assess` needs. Raises: RaftqError."""
     facts = DeploymentFacts()
     if isinstance(client, BaseClient):
-        facts.user = await user_of(client)
+        facts.user = await current_user(client)
         facts.abandoned = await deployment.abandoned_queues(client)
         await _gather_logs(client, deployment.settings.queue_prefix, facts)
     for name in dict.fromkeys(_queues_to_look_up(deployment)):
