@@ -10,7 +10,7 @@ from support.waiting import until
 
 import raftq
 from raftq.contrib.django import declared
-from raftq.contrib.django.api import TaskResultDoesNotExist, base
+from raftq.contrib.django.api import InvalidTask, TaskResultDoesNotExist, base
 from raftq.contrib.django.records import task_error
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
@@ -98,3 +98,24 @@ def test_a_burst_ends_by_itself(configured, work):
 def test_stored_errors_name_classes_that_release_0_5_0_has():
     path = task_error(declared.UnknownTask()).exception_class_path
     assert path == "raftq.contrib.django.declared.UnknownTask"
+
+
+def test_the_error_of_an_encrypted_task_s_template_quotes_no_value(configured, work, prefix):
+    tasks = {work.module_path: {"key": lambda word: {}[word]}}
+    keys = {f"{prefix}default": bytes(32)}
+    with configured(tasks=tasks, encryption_keys=keys), pytest.raises(InvalidTask) as refusal:
+        work.enqueue("card-4111")
+    assert "does not fit the arguments: KeyError" in str(refusal.value)
+    assert "4111" not in f"{refusal.value} {refusal.value.__cause__}"
+    assert refusal.value.__cause__.__context__ is None
+
+
+def test_a_site_without_the_key_creates_an_encrypted_log_beside_another(
+    configured, work, client, prefix
+):
+    client.create_queue(f"{prefix}raftq-failures", encrypted=True)
+    results = f"{prefix}raftq-results"
+    with configured(results=True):
+        work.enqueue("plain")
+        until(lambda: results in [queue.name for queue in client.list_queues()])
+    assert client.get_queue(results).config["encrypted"]

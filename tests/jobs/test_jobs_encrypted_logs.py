@@ -122,6 +122,17 @@ def test_each_new_log_follows_an_encrypted_one(shop):
     )
 
 
+def test_a_tool_without_the_key_creates_no_plain_log_of_aborts(shop):
+    shop.admin.create_queue("shop.raftq-results", index_keys=True, encrypted=True)
+    job = shop.process().mail.enqueue()
+    [message] = shop.admin.receive("shop.mail", wait=60)
+    message.nack(delay="1h")
+    arguments = ["job", "abort", job.id, "--url", shop.url_of("admin")]
+    done = CliRunner().invoke(command_line, arguments)
+    assert done.exit_code == 0, done.output
+    assert shop.encryption() == {"results": True, "aborts": True}
+
+
 def test_a_sender_without_the_key_creates_the_result_log_that_the_encrypted_tasks_need(shop):
     full = shop.process(keys=KEYS, keeps_receipts=True)
     shop.admin.create_queue("shop.cards", encrypted=True, priorities=10)

@@ -154,7 +154,8 @@ class DeclaredTask:
                 value = template.format()
         except _TEMPLATE_ERRORS as error:
             refusal = InvalidArgument(f"{name} does not fit the arguments: {error!r}")
-            value_free = f"the {name} of {self.name} does not fit the arguments"
+            named = ", ".join(arguments_in(template, name)) or "the arguments"
+            value_free = f"the {name} of {self.name} does not fit {named}"
             raise with_value_free(refusal, f"{value_free}: {value_free_text(error)}") from error
         try:
             return key_bytes(value, name)
