@@ -8,6 +8,7 @@ import random
 import re
 import uuid
 from contextlib import closing, suppress
+from datetime import datetime, time, timedelta
 from decimal import Decimal
 from pathlib import PurePosixPath
 from typing import Annotated, Any, Literal, NamedTuple
@@ -29,7 +30,7 @@ cluster, prefix, create = world.cluster, world.prefix, world.create
 
 pytestmark = pytest.mark.cluster
 
-MARK = re.compile(r"(?i)5ec2e7|7391735")
+MARK = re.compile(r"(?i)5ec2e7|7391735|00:00\.739173")
 CASES = 80
 SEED = 1
 
@@ -72,6 +73,7 @@ def changed_leaf(rng):
         pydantic.Field(discriminator="item"),
     ]
     outer = model(loose)
+    moment = datetime(2030, 1, 2, microsecond=739173)  # noqa: DTZ001
     return rng.choice(
         [
             Typed(member, type(member), other),
@@ -88,6 +90,10 @@ def changed_leaf(rng):
             Typed({name: Decimal(number)}, dict[str, Decimal], record),
             Typed(uuid.UUID(name[1:].ljust(32, "0")), uuid.UUID, Decimal),
             Typed(name.encode(), bytes, int),
+            Typed({member}, set[type(member)], frozenset[other]),
+            Typed(timedelta(days=number), timedelta, datetime),
+            Typed(moment, datetime, pydantic.AwareDatetime),
+            Typed(moment.time(), time, int),
             Typed(PurePosixPath(name), PurePosixPath, pydantic.AnyUrl),
             Typed(pydantic.AnyUrl(f"ftp://{name}/"), pydantic.AnyUrl, pydantic.HttpUrl),
         ]
