@@ -16,6 +16,7 @@ simulator (`raftq.sim`). The modules here are the real implementations:
     loop, offload                 the event loop, and CPU-bound work off it
     child_sockets                 Unix sockets to a node in a child process
     process, signals, stdio       forks, exit, SIGHUP and the standard streams
+    service_manager, freezes      readiness and heartbeats for systemd; what counts as frozen
     log_buffer, service_output    output that a stalled log collector cannot block
     threads, reloading            real threads under gevent; surviving a gunicorn reload
     pauses, container             the times in which a process did not run; its memory limit

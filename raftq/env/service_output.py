@@ -19,6 +19,7 @@ from typing import Any, Final, NoReturn
 
 from raftq.env.log_buffer import LogBuffer, is_writable
 from raftq.env.stdio import divert, is_prepared
+from raftq.journal import with_priority
 
 STANDARD_ERROR: Final = 2
 _EXIT_SECONDS: Final = 1.0
@@ -136,7 +137,7 @@ def _report_gap(name: str, lines: int, *, as_json: bool) -> bytes:
         text = json.dumps(fields)
     else:
         text = f"raftq: dropped {lines} log lines that {name} did not take"
-    report = f"{text}\n".encode()
+    report = f"{with_priority(text, logging.WARNING)}\n".encode()
     if name == "stderr":
         return report
     write_error_line(report)

@@ -1,6 +1,7 @@
 """Signal handling that all of raftq's long-running commands share."""
 
 import asyncio
+import logging
 import signal
 import sys
 import threading
@@ -12,12 +13,13 @@ from typing import Final
 
 from raftq.env.service_output import exit_at_once, write_error_line
 from raftq.env.threads import RealThread
+from raftq.journal import with_priority
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
 def survive_hangup() -> None:
-    """Keep SIGHUP from ending the process. Renewal hooks send it, but certificates reload without it.
+    """Keep SIGHUP from ending the process. Renewal hooks and `systemctl reload` send it.
 
     A handler that does nothing is used, because child processes would inherit SIG_IGN.
     """
@@ -54,7 +56,8 @@ def exit_after(seconds: float) -> None:
 
     def wait() -> None:
         time.sleep(seconds)
-        write_error_line(b"raftq: shutdown took over %g s; exiting\n" % seconds)
+        text = with_priority(f"raftq: shutdown took over {seconds:g} s; exiting", logging.ERROR)
+        write_error_line(f"{text}\n".encode())
         exit_at_once(1)
 
     RealThread(wait, name="raftq-shutdown")

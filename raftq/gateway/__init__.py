@@ -1,6 +1,6 @@
 """The stateless HTTP front end: the Amazon SQS API, health and metrics.
 
-    server                        sockets, TLS and worker processes
+    server, supervisor            sockets, TLS and worker processes; restarting those
     app                           routes
     sqs/                          the SQS API, in JSON and XML
     ui/                           the dashboard

@@ -16,21 +16,22 @@ from tempfile import TemporaryDirectory
 from typing import Final, cast
 
 import uvicorn
-from prometheus_client.multiprocess import mark_process_dead
 from starlette.applications import Starlette
-from uvicorn.supervisors import Multiprocess
 
 from raftq.env import loop
 from raftq.env.descriptors import raise_open_file_limit
 from raftq.env.network import Address, listening_socket
+from raftq.env.service_manager import ServiceManager
 from raftq.env.service_output import buffer_output
-from raftq.env.signals import STOP_SIGNALS, exit_after, stop_on_signal
+from raftq.env.signals import exit_after, stop_on_signal
 from raftq.env.stdio import prepare_streams
+from raftq.env.tls.reloads import reload_on_hangup
 from raftq.errors import InvalidArgument
 from raftq.gateway.app import create_app
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.protocol import RESPONSE_SECONDS, Port
 from raftq.gateway.settings import Settings
+from raftq.gateway.supervisor import GatewaySupervisor, send_heartbeats
 from raftq.gateway.tls import load_identity
 from raftq.observability import logs
 
@@ -50,37 +51,6 @@ class _EmbeddedServer(uvicorn.Server):
         return nullcontext()
 
 
-class _Supervisor(Multiprocess):
-    """Replaces workers that die. Their counters stay in the totals, and their gauges are dropped."""
-
-    def __init__(self, config: uvicorn.Config, sockets: list[socket.socket]) -> None:
-        super().__init__(config, sockets)
-        for number in STOP_SIGNALS:
-            signal.signal(number, self._stop)
-
-    def _stop(self, number: int, _frame: object) -> None:
-        """Begin the shutdown, with a deadline: uvicorn would wait without limit for a worker that is stuck."""
-        self.signal_queue.append(number)
-        timer = threading.Timer(_EXIT_SECONDS, self._kill_all)
-        timer.daemon = True
-        timer.start()
-
-    def _kill_all(self) -> None:
-        self.should_exit.set()
-        for each in self.processes:
-            each.process.kill()
-
-    def keep_subprocess_alive(self) -> None:
-        for each in self.processes:
-            # With this copy open, the health check waits a minute for a worker that dies during it.
-            each.child_conn.close()
-        before = {each.pid for each in self.processes}
-        super().keep_subprocess_alive()
-        for pid in before - {each.pid for each in self.processes}:
-            mark_process_dead(pid)  # type: ignore[no-untyped-call]
-            _log.warning("a worker died and was replaced", pid=pid)
-
-
 @asynccontextmanager
 async def serving(settings: Settings) -> AsyncIterator[str]:
     """Serve on the running event loop until the block ends. Yields the endpoint's URL.
@@ -97,38 +67,53 @@ async def serving(settings: Settings) -> AsyncIterator[str]:
             await task
 
 
-def run(settings: Settings, workers: int, on_listening: Callable[[str], None]) -> None:
+def run(
+    settings: Settings, workers: int, on_listening: Callable[[str], None], service: ServiceManager
+) -> None:
     """Serve in `workers` processes until SIGTERM or SIGINT. `on_listening` gets the URL."""
     raise_open_file_limit()
     logs.configure()
     if workers == 1:
-        loop.run(_serve_until_signal(settings, on_listening))
+        loop.run(_serve_until_signal(settings, on_listening, service))
         return
+    heartbeats, workers_end = socket.socketpair(type=socket.SOCK_DGRAM)
     with (
+        heartbeats,
+        workers_end,
         loop.run(_prepare(settings)) as listener,
         TemporaryDirectory() as metrics,
         TemporaryDirectory() as shared,
     ):
         os.environ["PROMETHEUS_MULTIPROC_DIR"] = metrics
-        factory = partial(_worker_app, shared_directory=Path(shared))
-        supervisor = _Supervisor(_config(settings, factory, workers), [listener])
-        # uvicorn would restart the workers. They inherit this setting.
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        factory = partial(_worker_app, shared_directory=Path(shared), heartbeats=workers_end)
+        supervisor = GatewaySupervisor(
+            _config(settings, factory, workers),
+            listener,
+            heartbeats=heartbeats,
+            service=service,
+            exit_seconds=_EXIT_SECONDS,
+        )
         on_listening(_endpoint(settings, listener))
         supervisor.run()
 
 
-async def _serve_until_signal(settings: Settings, on_listening: Callable[[str], None]) -> None:
+async def _serve_until_signal(
+    settings: Settings, on_listening: Callable[[str], None], service: ServiceManager
+) -> None:
     stop = asyncio.Event()
+    service.start_heartbeat()
+    reload_on_hangup(service)
     with ExitStack() as signals:  # Until the gateway listens, a signal ends it at once.
         async with serving(settings) as endpoint:
             signals.enter_context(stop_on_signal(stop.set, seconds=_EXIT_SECONDS))
             _freeze_start_up_objects()
             on_listening(endpoint)
+            service.ready()
             await stop.wait()
+            service.stopping()
 
 
-def _worker_app(settings: Settings, shared_directory: Path) -> Starlette:
+def _worker_app(settings: Settings, shared_directory: Path, heartbeats: socket.socket) -> Starlette:
     def stop_with_supervisor() -> None:
         if supervisor := multiprocessing.parent_process():
             supervisor.join()
@@ -141,6 +126,9 @@ def _worker_app(settings: Settings, shared_directory: Path) -> Starlette:
     threading.Thread(target=stop_with_supervisor, daemon=True).start()
     app = create_app(settings, shared_directory)
     _freeze_start_up_objects()
+    # uvicorn calls this function on the worker's event loop.
+    reload_on_hangup(ServiceManager())
+    send_heartbeats(heartbeats)
     return app
 
 
@@ -203,5 +191,4 @@ def _config(
         server_header=False,
         timeout_keep_alive=_KEEP_ALIVE_SECONDS,
         timeout_graceful_shutdown=_SHUTDOWN_SECONDS,
-        timeout_worker_healthcheck=60,
     )

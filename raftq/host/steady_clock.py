@@ -29,6 +29,14 @@ _RECORD: Final = Struct("<Qqqq")
 """Boot, offset, and the two fields of a `_ClockJump`, or zeros."""
 
 
+def offset_on_boot(payload: bytes, boot: int) -> int | None:
+    """Return the offset in a saved record, if the record is of this boot."""
+    if len(payload) != _RECORD.size:
+        return None
+    saved_boot, offset, _, _ = _RECORD.unpack(payload)
+    return int(offset) if saved_boot == boot else None
+
+
 @runtime_checkable
 class CountsSuspension(Protocol):
     """A clock that knows how long its machine was suspended, which monotonic time leaves out."""

@@ -10,6 +10,10 @@ Rules
    The others keep serving: one damaged directory must not take the whole machine away.
 4. If no child can start at all, the supervisor fails, as a single node does.
 5. A child gets SIGHUP only once it listens. Earlier, it may have no handler yet, and would die.
+6. A child's event loop prints heartbeats. A child that `raftq/env/freezes.py` finds frozen is killed, and
+   then started again by rule 3.
+7. The node is ready once a child listens, and none is still opening its data. A child that joins is not
+   waited for, because joining needs a quorum.
 """
 
 import asyncio
@@ -19,7 +23,7 @@ import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -27,8 +31,11 @@ import msgspec
 
 from raftq.backoff import Backoff
 from raftq.embedded.runtime import SHUTDOWN_SECONDS
+from raftq.env.freezes import HEARTBEAT_SECONDS, FreezeDetector, ThreadProbe
+from raftq.env.service_manager import ServiceManager
 from raftq.launcher import local_data
 from raftq.observability.logs import logger
+from raftq.task_groups import cancel_all
 
 _log = logger("raftq.server")
 
@@ -38,6 +45,8 @@ STABLE_SECONDS: Final = 60.0
 
 KILL_SECONDS: Final = SHUTDOWN_SECONDS + 3
 """A child limits its own shutdown, so only a frozen one is still there after this time."""
+
+HEARTBEAT_LINE: Final = "heartbeat"
 
 _POLL_SECONDS: Final = 0.1
 
@@ -64,6 +73,8 @@ class SupervisedProcess:
     listening: ListeningReport | None = None
     has_failed: bool = False
     is_waiting_to_join: bool = False
+    has_to_join: bool = False
+    freezes: FreezeDetector = field(default_factory=FreezeDetector)
 
     def send_signal(self, number: int) -> None:
         """Signal the process, if it runs."""
@@ -89,8 +100,12 @@ class Supervisor:
     """
 
     def __init__(
-        self, children: Sequence[SupervisedProcess], on_listening: Callable[[ListeningReport], None]
+        self,
+        children: Sequence[SupervisedProcess],
+        on_listening: Callable[[ListeningReport], None],
+        service: ServiceManager,
     ) -> None:
+        self._service = service
         self._children = list(children)
         self._on_listening = on_listening
         self._stopping = asyncio.Event()
@@ -102,14 +117,16 @@ class Supervisor:
         """Stop all children at once. Each transfers its leaderships first."""
         if not self._stopping.is_set():
             self._stopping.set()
+            self._service.stopping()
             self._signal_all(signal.SIGTERM)
             asyncio.get_running_loop().call_later(KILL_SECONDS, self._signal_all, signal.SIGKILL)
 
     def hang_up(self) -> None:
         """Pass SIGHUP on."""
-        for child in self._children:
-            if child.listening is not None:
-                child.send_signal(signal.SIGHUP)
+        with self._service.reloading():
+            for child in self._children:
+                if child.listening is not None:
+                    child.send_signal(signal.SIGHUP)
 
     def _signal_all(self, number: int) -> None:
         for child in self._children:
@@ -117,6 +134,7 @@ class Supervisor:
 
     async def run(self) -> bool:
         """Run until stopped, or until all children are removed. Returns whether they ended cleanly."""
+        self._service.start_heartbeat()
         await asyncio.gather(*map(self._keep_running, self._children))
         return self._is_clean
 
@@ -135,6 +153,7 @@ class Supervisor:
             if child.is_removed():
                 break
             child.has_failed = True
+            self._report_if_ready()
             if self._cannot_start():
                 self._is_clean = False
                 self.stop()
@@ -147,7 +166,16 @@ class Supervisor:
             )
             await self._sleep(pause)
         self._children.remove(child)
+        self._report_if_ready()
         _log.warning("process was removed from the cluster, and stays down", process=child.name)
+
+    def _report_if_ready(self) -> None:
+        is_listening = any(each.listening for each in self._children)
+        has_settled = all(
+            each.listening or each.has_failed or each.has_to_join for each in self._children
+        )
+        if is_listening and has_settled:
+            self._service.ready()
 
     def _cannot_start(self) -> bool:
         are_stuck = all(each.has_failed or each.is_waiting_to_join for each in self._children)
@@ -157,6 +185,7 @@ class Supervisor:
         """Wait for a member among the children, if this one needs it. A stop ends the wait."""
         if child.is_first or child.is_member():
             return None
+        child.has_to_join = True
         child.is_waiting_to_join = True
         try:
             while not self._stopping.is_set():
@@ -185,6 +214,7 @@ class Supervisor:
         if self._stopping.is_set():
             child.send_signal(signal.SIGTERM)
         _log.info("process started", process=child.name, pid=process.pid)
+        watching = asyncio.create_task(_kill_when_frozen(child, process.pid))
         try:
             process.stdin.write(child.settings(join) + b"\n")
             async for line in process.stdout:
@@ -193,8 +223,12 @@ class Supervisor:
         finally:
             child.listening = None
             process.stdin.close()
+            await cancel_all([watching])
 
     def _read_report(self, child: SupervisedProcess, line: bytes) -> None:
+        if line.rstrip() == HEARTBEAT_LINE.encode():
+            child.freezes.note_heartbeat()
+            return
         try:
             child.listening = msgspec.json.decode(line, type=ListeningReport)
         except msgspec.DecodeError:
@@ -204,6 +238,23 @@ class Supervisor:
         if child is self._children[0] and not self._has_reported:
             self._has_reported = True
             self._on_listening(child.listening)
+        self._report_if_ready()
+
+
+async def _kill_when_frozen(child: SupervisedProcess, pid: int) -> None:
+    probe = ThreadProbe(pid)
+    child.freezes.note_restart()
+    while True:
+        await asyncio.sleep(HEARTBEAT_SECONDS)
+        is_starting = child.listening is None
+        if child.freezes.check(
+            probe.activity(), seconds=HEARTBEAT_SECONDS, is_starting=is_starting
+        ):
+            break
+    seconds = child.freezes.silent_seconds
+    _log.error("process is frozen; killing it", process=child.name, seconds=seconds)
+    child.freezes.note_kill()
+    child.send_signal(signal.SIGKILL)
 
 
 async def _spawn(child: SupervisedProcess) -> Process:

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
+from raftq.journal import StandardErrorHandler, prioritize_unhandled
 from raftq.redaction import printable
 
 _NOT_FIELDS = frozenset({"event", "logger", "level", "timestamp", "exception"})
@@ -108,9 +109,10 @@ def configure(*, level: str = "INFO", json: bool = False, process: str | None = 
     ]
     if process is not None:
         processors.append(lambda _logger, _method, fields: {**fields, "process": process})
-    handler = logging.StreamHandler(sys.stderr)
+    handler = StandardErrorHandler()
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(processors=[*processors, renderer]))
     root = logging.getLogger("raftq")
     root.handlers[:] = [handler]
     root.setLevel(level)
     root.propagate = False
+    prioritize_unhandled()

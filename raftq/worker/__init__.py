@@ -22,6 +22,7 @@ event loop does all I/O with the cluster, so that a busy handler cannot delay ac
     locations    the line of the application's code at which a job has failed
     health       counts of jobs, and the rules of liveness and readiness
     admin        serves them over HTTP
+    notifying    readiness and heartbeats for systemd
 
 Aborts and progress:
 

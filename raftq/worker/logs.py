@@ -12,6 +12,8 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
+from raftq.journal import StandardErrorHandler
+
 log: Final = logging.getLogger("raftq.worker")
 
 FIELDS: Final = "_raftq_fields"
@@ -105,7 +107,7 @@ def logs_json() -> bool:
 
 
 def stderr_handler() -> logging.Handler:
-    output = logging.StreamHandler()
+    output = StandardErrorHandler()
     text = _EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
     output.setFormatter(_JsonFormatter() if logs_json() else text)
     return output

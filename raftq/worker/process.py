@@ -18,18 +18,22 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftq.client import tracing
+from raftq.env import freezes
+from raftq.env.freezes import Activity, ThreadProbe
 from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument
 from raftq.worker.channel import Done, HandlerLoaded, ProcessChannel, RunHandler, Setup, Started
 from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import SupervisedHandler
 from raftq.worker.loading import Handler
+from raftq.worker.logs import log
 from raftq.worker.recycling import ProcessLimits
 from raftq.worker.watchdog import ProcessWatchdog, descendants, kill, kill_session
 
 _PROGRAM: Final = (
     "import sys; sys.path[:] = sys.argv[3:]; from raftq.worker.child import main; main()"
 )
+_PROBE_SECONDS: Final = 2.0
 _DRAIN_SECONDS: Final = 0.5
 """How long a dead process's socket is read, in case a fork that escaped holds it open."""
 
@@ -149,6 +153,7 @@ class HandlerProcess:
 
         channels = ProcessChannel(receive), ProcessChannel(receive_direct)
         endings = [self._loop.create_task(self._end_after(each)) for each in channels]
+        watching = self._loop.create_task(self._kill_when_frozen())
         try:
             for channel, connection in zip(channels, self._sockets, strict=True):
                 await channel.open(connection)
@@ -160,6 +165,7 @@ class HandlerProcess:
             self._their_second.close()
             await asyncio.wait(endings, timeout=_DRAIN_SECONDS)
         finally:
+            watching.cancel()
             self._their_second.close()
             for ending, channel in zip(endings, channels, strict=True):
                 ending.cancel()
@@ -167,6 +173,17 @@ class HandlerProcess:
             self.kill()
             self._watchdog.send(f"-{self.pid}")
         return self._process.returncode
+
+    async def _kill_when_frozen(self) -> None:
+        """Kill the process if it stays stopped. Any other silence may be a long job, which has its own limit."""
+        probe = ThreadProbe(self.pid)
+        stopped_seconds = 0.0
+        while stopped_seconds < freezes.IDLE_SECONDS:
+            await asyncio.sleep(_PROBE_SECONDS)
+            is_stopped = probe.activity() is Activity.STOPPED
+            stopped_seconds = stopped_seconds + _PROBE_SECONDS if is_stopped else 0.0
+        log.error("handler process %d is frozen; killing it", self.pid)
+        self.kill()
 
     async def _end_after(self, channel: ProcessChannel) -> None:
         await channel.ended.wait()

@@ -8,6 +8,8 @@ worker through its standard input, which is a socket, and ends when the worker d
                                worker is killed MARGIN seconds after its grace period has ended.
     groups PID                 Each line adds (+PID) or removes (-PID) a handler process. Those that
                                are left when the worker dies are killed.
+    busy PID ADDRESS MICROS    Each line is a heartbeat. While they stay out and the worker computes, the
+                               service manager at ADDRESS is asked for MICROS more time.
 """
 
 import _socket
@@ -80,13 +82,13 @@ def kill_session(leader: int) -> None:
 class ProcessWatchdog:
     """The worker's end of the script. Without an interpreter to run it, nothing is watched."""
 
-    def __init__(self, mode: str, *seconds: float) -> None:
+    def __init__(self, mode: str, *settings: float | str) -> None:
         # The other end stays open here too, so that writing never fails with a broken pipe.
         # gevent leaves `_socket` alone, and its own sockets belong to one thread.
         self.socket, self._theirs = _socket.socketpair()
         self.socket.settimeout(_POLL_SECONDS)
         self._process: subprocess.Popen[bytes] | None = None
-        arguments = map(str, (mode, os.getpid(), *seconds))
+        arguments = map(str, (mode, os.getpid(), *settings))
         if sys.executable and not getattr(sys, "frozen", False):
             with suppress(OSError):
                 self._process = subprocess.Popen(  # noqa: S603
@@ -159,11 +161,39 @@ def _watch_groups(worker: int) -> None:
         kill_session(leader)
 
 
-def _main(mode: str, worker: str, *seconds: str) -> None:
+def _is_computing(worker: int) -> bool:
+    """Whether any of its threads runs, or waits for a core or a disk."""
+    with suppress(OSError):
+        for thread in os.listdir(f"/proc/{worker}/task"):  # noqa: PTH208
+            with suppress(OSError), open(f"/proc/{worker}/task/{thread}/stat", "rb") as file:  # noqa: PTH123
+                if file.read().rpartition(b")")[2].split()[:1] in ([b"R"], [b"D"]):
+                    return True
+    return False
+
+
+def _watch_busy(worker: int, address: str, micros: int) -> None:
+    manager = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM)
+    manager.setblocking(False)
+    target = f"\0{address[1:]}" if address.startswith("@") else address
+    half_timeout_seconds = micros / 2e6
+    due_at = time.monotonic() + half_timeout_seconds
+    for heartbeat in _input(worker):
+        if heartbeat:
+            due_at = time.monotonic() + half_timeout_seconds
+        elif time.monotonic() >= due_at and _is_computing(worker):
+            due_at = time.monotonic() + half_timeout_seconds
+            with suppress(OSError):
+                manager.sendto(b"EXTEND_TIMEOUT_USEC=%d" % micros, target)
+
+
+def _main(mode: str, worker: str, *settings: str) -> None:
     for number in (*STOP_SIGNALS, signal.SIGHUP):  # A supervisor may signal every process.
         signal.signal(number, signal.SIG_IGN)
     if mode == "signals":
-        _watch_signals(int(worker), *map(float, seconds))
+        _watch_signals(int(worker), *map(float, settings))
+    elif mode == "busy":
+        address, micros = settings
+        _watch_busy(int(worker), address, int(micros))
     else:
         _watch_groups(int(worker))
 

@@ -21,6 +21,7 @@ from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.env.network import parse_address
+from raftq.env.service_manager import ServiceManager
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
@@ -54,6 +55,7 @@ from raftq.worker.jobs import SupervisedHandler, WorkerFacts, allows_async_middl
 from raftq.worker.loading import check_handler, is_async
 from raftq.worker.logs import log
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, suits_main_thread
+from raftq.worker.notifying import WorkerNotifier
 from raftq.worker.pool import ProcessPool
 from raftq.worker.process import pickled, setup_for
 from raftq.worker.recurring import ScheduleSender
@@ -187,6 +189,7 @@ class Worker:
         )
         self._deadline = ShutdownDeadline(_seconds(shutdown_timeout, "shutdown_timeout"))
         self._health = WorkerHealth(self._queues, slots, self._deadline)
+        self._notifier = WorkerNotifier(self._health)
         self._admin_listen = None if admin_listen is None else parse_address(str(admin_listen))
         self.admin_address: str | None = None
         self._url = url
@@ -220,9 +223,12 @@ class Worker:
         *,
         must_return: bool = False,
         is_raftq_command: bool = False,
+        service: ServiceManager | None = None,
     ) -> None:
         """Internal: `run` for a process that ends with it. `report` prints the result."""
         self._is_raftq_command = is_raftq_command
+        if service is not None:
+            self._notifier.service = service
         signals = self._signals(report)
         keeps_thread = must_return or self._processes
         if keeps_thread or not gets_main_thread(self._handler, self._concurrency, self._hooks):
@@ -339,6 +345,7 @@ class Worker:
             force: Do not wait for running handlers.
         """
         self._deadline.start(force=force)
+        self._notifier.service.stopping()
         if running := self._running:
             loop, dispatcher = running
             with suppress(RuntimeError):  # The loop has just closed.
@@ -347,6 +354,7 @@ class Worker:
     async def _dispatch(self, bridge: Bridge, runner: JobRunner) -> None:
         """Connect, and run the dispatcher until it stops. This runs on the client's thread."""
         async with AsyncExitStack() as stack:
+            self._notifier.start(stack, runs_handlers_here=self._processes is None)
             stack.push_async_callback(runner.close, 0)
             client, consumers = self._connect(bridge, stack)
             if self._processes is not None or self._schedules:
@@ -375,6 +383,7 @@ class Worker:
                 self._running = None
 
     async def _open_handler(self, client: QueueClient[Any]) -> None:
+        self._notifier.note_handlers_started()
         if isinstance(client, WorkerClient):  # A federation's consumers bypass `before_consuming`.
             await together(self._announce_subscription(client, queue) for queue in self._queues)
         if self._policy.supervised is None:

@@ -3,8 +3,10 @@
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
+import sys
 import time
 from contextlib import ExitStack
 
@@ -12,16 +14,45 @@ import pytest
 from deploy_machines import Machine, start_machines
 from support.recipes import ROOT, follow
 
+from raftq.env.service_manager import KILLS_FILE
+
 PROGRAMS = ("ip", "unshare", "curl", "openssl", "systemd-sysusers", "systemd-tmpfiles")
 BALANCER = ("ip", "unshare", "curl", "haproxy", "keepalived")
 DELAY = ("vde_switch", "wirefilter")
 
 
-def test_the_unit_starts_what_waits_for_the_clock():
+def test_the_node_waits_for_the_clock_and_the_boot_does_not():
     unit = (ROOT / "deploy/systemd/raftq.service").read_text()
-    for key in ("Wants", "After"):
-        units = " ".join(re.findall(f"^{key}=(.*)", unit, re.MULTILINE)).split()
-        assert {"time-sync.target", "systemd-time-wait-sync.service"} <= set(units)
+    assert "\nEnvironment=RAFTQ_CLOCK_WAIT=1m\n" in unit
+    assert not re.search(r"(?m)^(Wants|After)=.*(sync|wait)", unit)
+
+
+@pytest.mark.parametrize("name", ["raftq", "raftq-gateway", "raftq-worker"])
+def test_only_the_drop_in_needs_notifications(name):
+    unit = (ROOT / f"deploy/systemd/{name}.service").read_text()
+    drop_in = (ROOT / f"deploy/systemd/{name}.service.d/notify.conf").read_text()
+    for setting in ("Type=notify", "WatchdogSec=", "DefaultDependencies=no"):
+        assert f"\n{setting}" in drop_in
+        assert f"\n{setting}" not in unit
+    assert f"\nRuntimeDirectory={name}\n" in drop_in
+    assert f"%t/{name}/{KILLS_FILE};" in drop_in
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.parametrize("name", ["raftq", "raftq-gateway", "raftq-worker"])
+def test_a_reload_does_not_end_a_process_that_is_starting(name):
+    program = """
+import signal, sys, time
+time.sleep(0.3)
+signal.signal(signal.SIGHUP, lambda *_: sys.exit(7))
+time.sleep(60)
+"""
+    unit = (ROOT / f"deploy/systemd/{name}.service").read_text()
+    with subprocess.Popen([sys.executable, "-c", program]) as process:
+        for line in re.findall(r"(?m)^ExecReload=(.*)", unit):
+            expanded = line.replace("${MAINPID}", str(process.pid)).replace("$$", "$")
+            subprocess.run(shlex.split(expanded), check=True, timeout=60)
+        assert process.wait() == 7
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")

@@ -32,6 +32,10 @@ REMOVED = (
     "DJANGO_*",
     "OTEL_*",
     "PROMETHEUS_*",
+    # These would make commands report to the service that runs the tests.
+    "JOURNAL_STREAM",
+    "NOTIFY_SOCKET",
+    "WATCHDOG_*",
     # These change the colors and line breaks of a command's output.
     "COLORTERM",
     "COLUMNS",

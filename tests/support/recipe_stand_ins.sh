@@ -66,6 +66,7 @@ systemctl() {
     start\ * | stop\ *) for name in "${@:2}"; do $1_unit $name; done ;;
     restart\ *) stop_unit $2; start_unit $2 ;;
     try-restart\ *) for name in "${!pids[@]}"; do [[ $name != $2 ]] || systemctl restart $name; done ;;
+    "daemon-reload ") ;; # Units are read at each start.
     "reload prometheus") ;; # The tests read its configuration themselves.
     *) false ;;
   esac

@@ -107,8 +107,9 @@ class LocalMachine(Shell):
         for name in ("raftq", "examples"):
             (home / "raftq" / name).symlink_to(ROOT / name)
         shutil.copytree(ROOT / "deploy", home / "raftq/deploy")
-        for path in (home / "raftq/deploy/systemd").iterdir():
-            path.write_text(self.localized(path.read_text()))
+        for path in (home / "raftq/deploy/systemd").rglob("*.*"):
+            if path.is_file():
+                path.write_text(self.localized(path.read_text()))
         super().run(f"ROOT={shlex.quote(str(home))}\n{STAND_INS}")
         if home.name == "workstation":
             self.run(INSTALL_COMMAND)
@@ -117,6 +118,7 @@ class LocalMachine(Shell):
         name = self.home.name
         text = re.sub(r"raftqs://\S+", lambda url: url[0].replace(".com", ".com:7400"), text)
         text = text.replace("$NAME.example", f"{name}.example")
+        text = text.replace("RAFTQ_CLOCK_WAIT=1m", "RAFTQ_CLOCK_WAIT=0")  # It may have no NTP.
         text = text.replace("0.0.0.0:9324", "queues.example.com:9324")
         text = text.replace("0.0.0.0", _ADDRESSES[name])
         text = re.sub(r"(\w+)\.example\.com", lambda host: _ADDRESSES[host[1]], text)

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 import typer
 
 from raftq.errors import RaftqError
+from raftq.journal import with_priority
 from raftq.redaction import redact
 
 if TYPE_CHECKING:
@@ -107,7 +108,9 @@ def print_warning(text: str, *, as_json: bool) -> None:
     if as_json:
         sys.stderr.write(json.dumps({"warning": text}) + "\n")
     else:
-        _print_line(sys.stderr, f"warning: {text}", _YELLOW)
+        _print_line(
+            sys.stderr, with_priority(f"warning: {escape_controls(text)}", logging.WARNING), _YELLOW
+        )
 
 
 @contextmanager
@@ -130,7 +133,7 @@ def printing_client_warnings(*, as_json: bool) -> Iterator[None]:
 def print_error(name: str, message: str) -> None:
     """Print an error as one line of text."""
     line = " ".join(f"{name}: {redact(message)}".split())
-    _print_line(sys.stderr, line, _BOLD_RED)
+    _print_line(sys.stderr, with_priority(line, logging.ERROR), _BOLD_RED)
 
 
 def print_failure(

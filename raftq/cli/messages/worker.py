@@ -28,9 +28,11 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import print_json, print_text
 from raftq.client.filter_text import parse_filter_flags
+from raftq.env.service_manager import ServiceManager
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import survive_hangup
 from raftq.errors import InvalidArgument
+from raftq.journal import prioritize_unhandled
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
@@ -217,6 +219,7 @@ def worker(
     _check_work(handler, app, names, check=check, reload=reload)
     if reload and not follow_reloader():
         raise typer.Exit(_run_reloader(app or handler or "", log_json=log_json))
+    service = ServiceManager.take_from_environment()  # Before the application is imported.
     if not check:
         _prepare_output(log_json=log_json)
     function = partial(_usage, parse_function, is_needed_here=processes is None)
@@ -237,18 +240,18 @@ def worker(
     )  # fmt: skip
     if app is None:
         note_default_cluster(servers)
-        _run(Worker(work, names, **client_options(servers), **options), as_json=json)
+        _run(Worker(work, names, **client_options(servers), **options), service, as_json=json)
     elif check:
         _run_check(work, names, options, as_json=json)
     else:
-        _run(work.worker(names or None, **options), as_json=json)
+        _run(work.worker(names or None, **options), service, as_json=json)
 
 
-def _run(running: Worker, *, as_json: bool) -> None:
+def _run(running: Worker, service: ServiceManager, *, as_json: bool) -> None:
     log_to_stderr()
     with advised():
         report = partial(_print_stats, running.stats, as_json=as_json)
-        running.run_as_command(report, is_raftq_command=True)
+        running.run_as_command(report, is_raftq_command=True, service=service)
     if running.stats.abandoned:
         raise typer.Exit(1)
 
@@ -282,6 +285,7 @@ def _run_reloader(name: str, *, log_json: bool) -> int:
 def _prepare_output(*, log_json: bool) -> None:
     survive_hangup()
     buffer_output(as_json=log_json)
+    prioritize_unhandled()
     if log_json:
         choose_json()
 

@@ -18,6 +18,7 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.embedded.address import parse_address
+from raftq.env.service_manager import ServiceManager
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import survive_hangup
 from raftq.errors import NotInstalled
@@ -94,6 +95,7 @@ def gateway(
     """
     survive_hangup()
     buffer_output()
+    service = ServiceManager.take_from_environment()
     require_extra()
     from raftq.gateway.server import run  # noqa: PLC0415
 
@@ -125,4 +127,4 @@ def gateway(
             print_note(f"the dashboard is at {endpoint}/ui; Ctrl-C stops the gateway")
 
     with advised():
-        run(settings, workers, announce)
+        run(settings, workers, announce, service)

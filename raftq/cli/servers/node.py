@@ -6,7 +6,9 @@ options with the configuration file, and `node_processes` handles --processes.
 
 import asyncio
 import errno
+import os
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -14,7 +16,7 @@ import typer
 
 from raftq.cli.framework.declared import takes
 from raftq.cli.framework.options import DURATION, FILE, choice
-from raftq.cli.framework.output import note_json, print_error, print_json
+from raftq.cli.framework.output import note_json, print_error, print_failure, print_json, print_text
 from raftq.cli.framework.parent import exit_with_parent
 from raftq.cli.framework.passwords import read_password
 from raftq.cli.servers.node_settings import LOG_LEVELS, PROCESSES_MAX, NodeSettings, load_settings
@@ -22,11 +24,20 @@ from raftq.client.transport.url import default_admin_password
 from raftq.embedded.node import Node  # Not from the package, which would load the client too.
 from raftq.embedded.runtime import SHUTDOWN_SECONDS
 from raftq.env import loop, tls
+from raftq.env.freezes import HEARTBEAT_SECONDS
+from raftq.env.service_manager import ServiceManager, repeat_on_loop
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import stop_on_signal, survive_hangup
+from raftq.env.threads import run_on_thread
+from raftq.env.tls.reloads import reload_on_hangup
 from raftq.errors import InvalidArgument
-from raftq.launcher.process_data import retire_surplus
+from raftq.launcher import clock_wait
+from raftq.launcher.process_data import retire_surplus, stored_processes
+from raftq.launcher.supervisor import HEARTBEAT_LINE
 from raftq.observability import logs
+from raftq.text.parsing import parse_duration
+
+_EXIT_STATUS_MAX: Final = 255
 
 
 def _option(kind: Any, text: str, *flags: str, **settings: Any) -> Callable[[str], Any]:
@@ -209,22 +220,57 @@ def node(**options: Any) -> None:
     config, as_json, with_parent = map(options.pop, ("config", "as_json", "with_parent"))
     if with_parent:
         exit_with_parent()
+    # The service is then the parent, such as `raftq dev`.
+    service = ServiceManager() if with_parent else ServiceManager.take_from_environment()
     # A parent process reads standard output to learn when the ports are open.
     as_json = bool(as_json or with_parent)
-    settings = load_settings(config, options)
+    settings = _load_settings(config, options, as_json=as_json)
     survive_hangup()
     buffer_output(as_json=settings.log_json)
     if settings.processes > 1:
-        raise typer.Exit(_run_supervisor(settings, as_json=as_json))
+        raise typer.Exit(_run_supervisor(settings, service, as_json=as_json))
     made = make_node(settings)
     # Move aside the directories that an earlier, larger --processes has left.
     retire_surplus(Path(settings.data), settings.name, 1)
     logs.configure(level=settings.log_level, json=settings.log_json)
+    _wait_for_clock(settings, service)
     report = _print_addresses if as_json else lambda _: None
-    raise typer.Exit(loop.run(_serve(made, report, as_json=as_json), server=True))
+    raise typer.Exit(loop.run(_serve(made, report, service, as_json=as_json), server=True))
 
 
-def _run_supervisor(settings: NodeSettings, *, as_json: bool) -> int:
+def _load_settings(config: Path | None, options: dict[str, Any], *, as_json: bool) -> NodeSettings:
+    """A unit can ask for an exit status of its own for wrong settings, after which it does not restart."""
+    try:
+        return load_settings(config, options)
+    except InvalidArgument as error:
+        status = os.environ.get("RAFTQ_SETTINGS_EXIT_STATUS", "")
+        if not (status.isdecimal() and 1 <= int(status) <= _EXIT_STATUS_MAX):
+            raise
+        print_failure(error, as_json=as_json)
+        raise typer.Exit(int(status)) from error
+
+
+def _wait_for_clock(settings: NodeSettings, service: ServiceManager) -> None:
+    """Wait if the environment asks for it. An option would keep older releases from running the same unit.
+
+    Raises: InvalidArgument.
+    """
+    seconds = parse_duration(os.environ.get(clock_wait.VARIABLE) or "0", clock_wait.VARIABLE)
+    if not seconds >= 0:
+        raise InvalidArgument(f"{clock_wait.VARIABLE} is a duration such as 1m, or 0 not to wait")
+    if seconds:
+        directories = list(stored_processes(Path(settings.data)).values())
+        clock_wait.wait_for_clock(directories, seconds, service)
+
+
+async def _keep_storing_time(node: Node) -> None:
+    while True:
+        await asyncio.sleep(clock_wait.RENEW_SECONDS)
+        renew = partial(clock_wait.renew_stored_time, Path(node.data), node.server.clock.wall())
+        await run_on_thread(renew, name="raftq-clock")
+
+
+def _run_supervisor(settings: NodeSettings, service: ServiceManager, *, as_json: bool) -> int:
     """Check the settings of all processes, so that a mistake starts none, and then run them."""
     from raftq.cli.servers import node_processes, process_settings  # noqa: PLC0415 - rarely needed.
 
@@ -236,7 +282,8 @@ def _run_supervisor(settings: NodeSettings, *, as_json: bool) -> int:
     retire_surplus(Path(settings.data), settings.name, settings.processes)
     children = node_processes.children_of(processes, password)
     logs.configure(level=settings.log_level, json=settings.log_json)
-    return loop.run(node_processes.supervise(children, as_json=as_json))
+    _wait_for_clock(settings, service)
+    return loop.run(node_processes.supervise(children, service, as_json=as_json))
 
 
 def _run_supervised() -> int:
@@ -257,7 +304,11 @@ def _run_supervised() -> int:
         if settings.join is not None and not assignment.is_first:
             tasks.append(asyncio.create_task(node_processes.replace_lost_data(node, settings)))
 
-    return loop.run(_serve(made, on_started, as_json=False), server=True)
+    async def serve() -> int:
+        repeat_on_loop(partial(print_text, HEARTBEAT_LINE), seconds=HEARTBEAT_SECONDS)
+        return await _serve(made, on_started, ServiceManager(), as_json=False)
+
+    return loop.run(serve(), server=True)
 
 
 def _print_addresses(node: Node, **more: str) -> None:
@@ -325,16 +376,27 @@ def _problem(error: OSError, node: Node) -> str:
     return f"{error}; choose another address, or stop the process that uses it"
 
 
-async def _serve(node: Node, on_started: Callable[[Node], None], *, as_json: bool) -> int:
+async def _serve(
+    node: Node, on_started: Callable[[Node], None], service: ServiceManager, *, as_json: bool
+) -> int:
     """Run until a signal or a failure. Returns the exit status."""
     signalled: asyncio.Future[None] = asyncio.Future()
 
     def stop() -> None:
         if not signalled.done():
             signalled.set_result(None)
+            service.stopping()
 
+    def started(node: Node) -> None:
+        on_started(node)
+        service.ready()
+        background.append(asyncio.create_task(_keep_storing_time(node)))
+
+    background: list[asyncio.Task[None]] = []
+    service.start_heartbeat()
+    reload_on_hangup(service)
     with stop_on_signal(stop, seconds=SHUTDOWN_SECONDS):
-        return await _serve_until(node, signalled, stop, on_started, as_json=as_json)
+        return await _serve_until(node, signalled, stop, started, as_json=as_json)
 
 
 async def _serve_until(

@@ -22,6 +22,7 @@ from raftq.cli.servers.node_settings import NodeSettings
 from raftq.cli.servers.process_settings import bound_addresses
 from raftq.client.transport.url import parse_url
 from raftq.embedded.node import Node
+from raftq.env.service_manager import ServiceManager
 from raftq.env.signals import stop_on_signal
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.launcher import local_data
@@ -119,7 +120,9 @@ def _check_ports(process: NodeSettings) -> None:
             )
 
 
-async def supervise(children: Sequence[SupervisedProcess], *, as_json: bool) -> int:
+async def supervise(
+    children: Sequence[SupervisedProcess], service: ServiceManager, *, as_json: bool
+) -> int:
     """Run the children until a signal. Returns the exit status."""
     name = children[0].name
 
@@ -128,7 +131,7 @@ async def supervise(children: Sequence[SupervisedProcess], *, as_json: bool) -> 
             addresses = {"listen": first.listen, "admin_listen": first.admin_listen}
             print_json({"node": name, **addresses, "processes": [each.name for each in children]})
 
-    supervisor = Supervisor(children, report)
+    supervisor = Supervisor(children, report, service)
     with (
         stop_on_signal(supervisor.stop, seconds=KILL_SECONDS + 2),
         stop_on_signal(supervisor.hang_up, seconds=None, numbers=[signal.SIGHUP]),

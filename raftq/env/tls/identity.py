@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftq.env.clock import utc_now
-from raftq.env.tls import certificates
+from raftq.env.tls import certificates, reloads
 from raftq.env.tls.contexts import (
     client_context,
     covers,
@@ -69,6 +69,7 @@ class TlsIdentity:
         self._loaded = self._load()
         self._refusal: str | None = None
         self._retry_at = self._warn_at = utc_now()
+        reloads.identities.add(self)
 
     def _load(self) -> LoadedFiles:
         cert, key, ca = self._cert, self._key, self._ca
@@ -101,7 +102,6 @@ class TlsIdentity:
     def current(self) -> LoadedFiles:
         versions, now = file_versions(self._paths), utc_now()
         if versions != self._versions or (self._refusal is not None and now >= self._retry_at):
-            self._versions, self._retry_at = versions, now + _RETRY
             self._reload()
         chain = self._loaded.chain
         if now >= self._warn_at and chain.expires - now < timedelta(days=EXPIRY_WARNING_DAYS):
@@ -114,7 +114,14 @@ class TlsIdentity:
             )
         return self._loaded
 
+    def reload(self) -> None:
+        """Load the files now, even if they seem unchanged, and log the result."""
+        self._refusal = None
+        self._reload()
+
     def _reload(self) -> None:
+        self._versions = file_versions(self._paths)
+        self._retry_at = utc_now() + _RETRY
         try:
             loaded = self._load()
             self._check_replacement(loaded)

@@ -24,6 +24,7 @@ from raftq.contrib.django.queues import keyed_queues
 from raftq.contrib.django.reloading import run_reloader
 from raftq.contrib.django.running import DatabaseHook, TaskHandler
 from raftq.contrib.django.schedules import read_schedules
+from raftq.env.service_manager import ServiceManager
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import survive_hangup
 from raftq.env.stdio import prepare_streams
@@ -122,6 +123,9 @@ class Command(BaseCommand):
     def handle(self, **flags: Any) -> None:
         if flags["log_json"]:
             choose_json()
+        # Under `call_command`, the process and its service belong to the caller.
+        is_service = self._called_from_command_line and is_posix()
+        service = ServiceManager.take_from_environment() if is_service else None
         stack = ExitStack()
         try:
             require_posix("a raftq worker")
@@ -132,7 +136,9 @@ class Command(BaseCommand):
                 worker = _prepare(flags, stack, owns_process=self._called_from_command_line)
             db.connections.close_all()  # Tasks open connections of their own.
             report = partial(self._report, worker.stats, as_json=flags["json"])
-            worker.run_as_command(report, must_return=not self._called_from_command_line)
+            worker.run_as_command(
+                report, must_return=not self._called_from_command_line, service=service
+            )
         except (RaftqError, ImproperlyConfigured, BadFlag) as error:
             raise CommandError(f"{type(error).__name__}: {error}") from error
         finally:
