@@ -4,8 +4,8 @@ The heartbeat comes from the client's event loop, which runs no handler. So a lo
 """
 
 import asyncio
-from contextlib import AsyncExitStack, suppress
-from functools import partial
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from typing import Final
 
 from raftq.env.service_manager import ServiceManager
@@ -20,27 +20,40 @@ _POLL_SECONDS: Final = 0.05
 
 
 class WorkerNotifier:
-    """Reports nothing until a command sets `service`. Call its methods on the client's thread."""
+    """Reports nothing outside `reporting_to`, which only commands use."""
 
     def __init__(self, health: WorkerHealth) -> None:
-        self.service = ServiceManager()
+        self._service = ServiceManager()
         self._health = health
         self._handlers_started = asyncio.Event()
+        self._watchdog: ProcessWatchdog | None = None
 
-    def start(self, stack: AsyncExitStack, *, runs_handlers_here: bool) -> None:
-        """Report until `stack` ends."""
-        service = self.service
-        if service.address is None:
-            return
-        stack.push_async_callback(cancel_all, [asyncio.create_task(self._report_ready())])
-        if not (runs_handlers_here and service.watchdog_micros):
-            service.start_heartbeat()
+    @contextmanager
+    def reporting_to(self, service: ServiceManager, *, runs_handlers_here: bool) -> Iterator[None]:
+        """Enter it on the main thread, the only one on which gevent can start a process."""
+        self._service = service
+        if service.address is None or not service.watchdog_micros or not runs_handlers_here:
+            yield
             return
         # A handler that computes with the GIL stops every thread, so only another process can vouch for it.
-        watchdog = ProcessWatchdog("busy", service.address, service.watchdog_micros)
-        stack.callback(watchdog.close)
-        watchdog.socket.setblocking(False)
-        service.start_heartbeat(also=partial(watchdog.send, ""))
+        self._watchdog = ProcessWatchdog("busy", service.address, service.watchdog_micros)
+        self._watchdog.socket.setblocking(False)
+        with closing(self._watchdog):
+            yield
+
+    def start(self, stack: AsyncExitStack) -> None:
+        """Begin the heartbeat, and report readiness unless `stack` ends first. Call it on the client's thread."""
+        if self._service.address is not None:
+            self._service.start_heartbeat(also=self._tell_watchdog)
+            stack.push_async_callback(cancel_all, [asyncio.create_task(self._report_ready())])
+
+    def _tell_watchdog(self) -> None:
+        if self._watchdog is not None:
+            self._watchdog.send("")
+
+    def note_stopping(self) -> None:
+        """Any thread may call this."""
+        self._service.stopping()
 
     def note_handlers_started(self) -> None:
         """The handlers are imported, and `on_start` has returned."""
@@ -53,4 +66,4 @@ class WorkerNotifier:
             async with asyncio.timeout(_CLUSTER_SECONDS):
                 while not self._health.is_consuming:  # noqa: ASYNC110 - the dispatcher only sets it.
                     await asyncio.sleep(_POLL_SECONDS)
-        self.service.ready()
+        self._service.ready()

@@ -227,8 +227,12 @@ class Worker:
     ) -> None:
         """Internal: `run` for a process that ends with it. `report` prints the result."""
         self._is_raftq_command = is_raftq_command
-        if service is not None:
-            self._notifier.service = service
+        with self._notifier.reporting_to(
+            service or ServiceManager(), runs_handlers_here=self._processes is None
+        ):
+            self._run_on_best_thread(report, must_return=must_return)
+
+    def _run_on_best_thread(self, report: Callable[[], None], *, must_return: bool) -> None:
         signals = self._signals(report)
         keeps_thread = must_return or self._processes
         if keeps_thread or not gets_main_thread(self._handler, self._concurrency, self._hooks):
@@ -345,7 +349,7 @@ class Worker:
             force: Do not wait for running handlers.
         """
         self._deadline.start(force=force)
-        self._notifier.service.stopping()
+        self._notifier.note_stopping()
         if running := self._running:
             loop, dispatcher = running
             with suppress(RuntimeError):  # The loop has just closed.
@@ -354,7 +358,7 @@ class Worker:
     async def _dispatch(self, bridge: Bridge, runner: JobRunner) -> None:
         """Connect, and run the dispatcher until it stops. This runs on the client's thread."""
         async with AsyncExitStack() as stack:
-            self._notifier.start(stack, runs_handlers_here=self._processes is None)
+            self._notifier.start(stack)
             stack.push_async_callback(runner.close, 0)
             client, consumers = self._connect(bridge, stack)
             if self._processes is not None or self._schedules:

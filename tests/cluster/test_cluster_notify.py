@@ -13,6 +13,7 @@ import pytest
 from support.waiting import until
 
 import raftq
+from raftq.embedded import Node
 from raftq.env.tls import certificates
 
 pytestmark = [
@@ -136,7 +137,7 @@ def start(tmp_path):
 
 @pytest.fixture
 def url(tmp_path):
-    with raftq.Node("n1", data=tmp_path / "cluster") as node, raftq.Client(node.url) as client:
+    with Node("n1", data=tmp_path / "cluster") as node, raftq.Client(node.url) as client:
         client.create_queue("jobs")
         yield node.url
 
@@ -185,8 +186,9 @@ def test_a_node_without_a_quorum_is_ready_and_reloads(start, tls, unused_port, p
     service.stop()
 
 
-def test_a_node_restarts_a_frozen_process(start):
-    service = start(*SINGLE, "--processes=2", "--replication-factor=1")
+def test_a_node_restarts_a_frozen_process(start, unused_port):
+    peers = f"--peer-listen=127.0.133.1:{unused_port}"
+    service = start(*NODE, peers, "--processes=2", "--replication-factor=1")
     service.wait_for("READY=1")
     service.wait_for_log("node is listening", 2)
     assert_replaces_frozen(service, "n1.2")
@@ -233,7 +235,8 @@ def test_the_watchdog_of_another_process_is_left_alone(start):
 def test_an_embedded_node_and_worker_report_nothing(start):
     program = """
 import os, raftq
-with raftq.Node("n1", data="data") as node, raftq.Client(node.url) as client:
+from raftq.embedded import Node
+with Node("n1", data="data") as node, raftq.Client(node.url) as client:
     client.create_queue("jobs")
     raftq.Worker(print, "jobs", url=node.url, burst=True).run()
 assert os.environ["NOTIFY_SOCKET"]
@@ -248,7 +251,10 @@ assert os.environ["NOTIFY_SOCKET"]
     [
         ((*SINGLE, "--config", "typo.toml"), 2),
         ((*SINGLE, "--data", "typo.toml/data"), 1),
-        ((*SINGLE, "--data", "typo.toml/data", "--processes=2"), 1),
+        (
+            (*NODE, "--data", "typo.toml/data", "--peer-listen=127.0.133.1:17533", "--processes=2"),
+            1,
+        ),
         (("gateway", "--tls-cert", "typo.toml", "--tls-key", "typo.toml", "--url", "URL"), 1),
         (("worker", "handlers:block", "-q", "jobs", "--on-start=handlers:fail", "--url", "URL"), 1),
     ],
@@ -292,6 +298,16 @@ def test_a_long_job_is_no_freeze(start, url, tmp_path, handler, options, body, s
     assert until(lambda: started.exists() and started.read_text()).endswith("[]")
     service.read()
     service.wait_for(sign_of_life, 5)
+
+
+def test_a_worker_reports_under_gevent(start, url, tmp_path):
+    pytest.importorskip("gevent")
+    (tmp_path / "patched.py").write_text(
+        "from gevent import monkey\nmonkey.patch_all()\nrun = print"
+    )
+    service = start("worker", "patched:run", "-q", "jobs", "--url", url)
+    service.wait_for("WATCHDOG=1", 3)
+    service.stop()
 
 
 def test_a_worker_is_ready_without_its_cluster_and_restarts_a_frozen_process(start, unused_port):
