@@ -24,7 +24,7 @@ from typing import Final
 
 from raftq.env.clock import RealClock
 from raftq.env.freezes import FORGET_KILLS_SECONDS, Activity, FreezeDetector, ThreadProbe
-from raftq.env.threads import RealThread, unpatched
+from raftq.env.threads import unpatched
 from raftq.limits import SECOND
 
 KILLS_FILE: Final = "timeout-kills"
@@ -75,7 +75,8 @@ class ServiceManager:
         is_watched = micros.isdecimal() and watched_pid == str(os.getpid())
         watchdog_micros = int(micros) if is_watched else 0
         manager = cls(address, watchdog_micros=watchdog_micros, kills=_recent_kills())
-        RealThread(manager._extend_timeouts, name="raftq-service")
+        # gevent fails to patch a process during an import if `threading` knows of a second thread.
+        unpatched("_thread", "start_new_thread")(manager._extend_timeouts, ())
         return manager
 
     def ready(self) -> None:
