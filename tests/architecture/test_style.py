@@ -39,6 +39,10 @@ EXCEPTIONS: dict[str, dict[str, str]] = {
     "raftq/observability/logs.py": {
         "datetime.datetime.now": "nothing depends on the timestamp of a log line",
     },
+    "raftq/journal.py": {
+        "os": "nothing depends on the priority of a log line",
+        "threading": "it starts no thread, and only prints their uncaught exceptions",
+    },
     "raftq/client/transport/url.py": {
         "os": "RAFTQ_URL names the cluster where the program does not",
     },
