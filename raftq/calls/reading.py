@@ -55,6 +55,11 @@ def call_in(body: bytes) -> Call | None:
     return call
 
 
+def begins_like_call(body: bytes) -> bool:
+    """Return whether a body was probably meant as a call, so that a list should say if it cannot be read."""
+    return _FIRST_FIELD.match(body, 0, _SEARCHED_BYTES) is not None
+
+
 def with_all_arguments(call: Call, body: bytes) -> Call:
     """Undo the abridging of `call_in`, for a command that prints one call at a time."""
     if values_in(body) > MAX_DECODED_VALUES:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from raftq.calls.log_names import is_application_log
 from raftq.calls.member_errors import MemberErrors
-from raftq.calls.reading import call_in
+from raftq.calls.reading import begins_like_call, call_in
 from raftq.calls.seen import (
     MessageLocation,
     SeenJob,
@@ -24,7 +24,7 @@ from raftq.calls.seen import (
 )
 from raftq.client.client import AsyncClient
 from raftq.client.message import detach
-from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
+from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage, WalkStep
 from raftq.client.options import OFFSET_MAX
 from raftq.endings import FILTERED
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
@@ -154,14 +154,20 @@ class JobScan:
 
         steps = leg.messages.walk(leg.partition, leg.offsets, tried=leg.tried, keeps=keeps)
         async for step in steps:
-            examined = len(step.found)
-            yield ScanStep(await self._take_jobs(step.found), examined, step.unreadable, step.stop)
+            yield await self._take_jobs(step)
 
-    async def _take_jobs(self, found: list[WalkedMessage]) -> list[SeenJob]:
-        """Return the jobs among the messages, and empty the list, so that a waiting walk keeps none."""
-        jobs = [job for held in found if (job := await self.job_in(held))]
-        found.clear()
-        return jobs
+    async def _take_jobs(self, step: WalkStep) -> ScanStep:
+        """Return the jobs among the messages, and empty the step, so that a waiting walk keeps none."""
+        jobs = []
+        malformed = 0
+        for held in step.found:
+            if job := await self.job_in(held):
+                jobs.append(job)
+            elif begins_like_call(held.message.body) and call_in(held.message.body) is None:
+                malformed += 1
+        examined = len(step.found)
+        step.found.clear()
+        return ScanStep(jobs, examined, step.unreadable + malformed, step.stop)
 
     async def job_in(self, held: WalkedMessage) -> SeenJob | None:
         """Return the job in a message, or None if it has none. A dead letter appears as a job of its source."""

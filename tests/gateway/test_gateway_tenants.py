@@ -145,10 +145,14 @@ def open_bank(world):
     pay = jobs.task(name="pay", queue="vault", keep_result=True)(lambda secret: secret)
     fail = jobs.task(name="refuse", queue="vault", keep_result=True, delivery_limit=1)(refuse)
     note = jobs.task(name="echo", delivery_limit=1)(lambda number: 1 / number)
+    first = pay.enqueue(SECRET)
+    keyless = world.jobs(token, queue_prefix="bank.")
+    with suppress(RaftqError), keyless.flow() as plain:  # It must not leave plain logs behind.
+        plain.add(keyless.remote("echo"), 1)
     with jobs.flow() as ended:
         ended.add(pay, SECRET)
         ended.then(pay, SECRET)
-    found = [ended.job, pay.enqueue(SECRET), fail.enqueue(SECRET), note.enqueue(0)]
+    found = [ended.job, first, fail.enqueue(SECRET), note.enqueue(0)]
     with working(jobs):
         until(lambda: [job.status().state for job in found] == ["acked", "acked", "dead", "dead"])
     with jobs.flow() as waiting:
@@ -257,6 +261,7 @@ def look_at_everything(world, real_ids, generator):
     )
     world.rows("job", "schedules", must_succeed=True)
     world.rows("queue", "list", must_succeed=True)
+    world.rows("cluster", "status")
     for path in "/ui", "/ui/jobs", "/ui/cluster", "/metrics":
         world.page(path)
     for queue in SHOP_QUEUES:
@@ -292,8 +297,9 @@ def act_on_the_shop(world, ids, generator):
     world.run("dead", "redrive", "default")
 
 
-@pytest.mark.campaign("seed")
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30))]
+)
 def test_one_application_reaches_nothing_of_another(seed, tmp_path, caplog, monkeypatch):
     caplog.set_level(logging.INFO)
     generator = random.Random(seed)

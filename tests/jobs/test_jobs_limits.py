@@ -145,3 +145,20 @@ def test_the_commands_print_all_of_a_large_argument_and_result(cluster, jobs, pr
         job.result(timeout=60)
     row = json.loads(shown(cluster, "show", job.id, "--json"))
     assert (row["args"], row["result"]) == ([value], value)
+
+
+def test_a_list_counts_the_calls_that_it_cannot_read_and_shows_the_others(
+    cluster, jobs, client, prefix
+):
+    job = jobs.task(name="echo")(echo).enqueue(1)
+    queue = f"{prefix}default"
+    client.send(queue, b'{"task":"echo","args":%s}' % (b"[" * 50_000 + b"]" * 50_000))
+    client.send(queue, b'{"task":"echo","run_after":1e300}')
+    client.send(queue, encode(Call(task="echo", id="$(touch x)", args=[nested(600)])))
+    result = CliRunner().invoke(command_line, ["job", "list", queue, "--url", cluster.url])
+    assert result.exit_code == 0
+    first, last = result.stdout.splitlines()
+    assert first.startswith(job.id)
+    assert last.startswith(f"'{queue}:0:3:$(touch x)' ")
+    assert "too large to show" in last
+    assert "2 of the messages cannot be decrypted or decoded" in result.stderr

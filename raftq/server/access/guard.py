@@ -428,7 +428,9 @@ def denied(
     permission = "admin" if permission == "registry" else permission
     # DESCRIBE is no grant of its own: any permission on the queue allows it.
     lacks = "has no permission" if permission == DESCRIBE else f"lacks the {permission} permission"
-    command = raftq_command("user grant", user, "receive" if permission == DESCRIBE else permission)
+    command = raftq_command(
+        "user grant", str(user), "receive" if permission == DESCRIBE else permission
+    )
     choice = ", or grant send or manage instead" if permission == DESCRIBE else ""
     if isinstance(queue, int):
         return AccessDenied(f"user {user!r} {lacks} on the queue with id {queue}")
