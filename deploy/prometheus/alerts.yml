@@ -45,6 +45,23 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is not ready. /health/ready lists the reasons."
 
+      - alert: RaftqGatewayNotReady
+        expr: raftq_gateway_ready == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The gateway {{ $labels.instance }} cannot serve requests. /health/ready lists the reasons, and its log has the error."
+
+      # A worker is also not ready while it starts, and while it finishes its jobs before a stop.
+      - alert: RaftqWorkerNotReady
+        expr: raftq_worker_ready == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The worker {{ $labels.instance }} takes no jobs. /health/ready lists the reasons."
+
       - alert: RaftqGroupHasNoLeader
         expr: max by (job, group) (raftq_group_is_leader) == 0
         for: 1m

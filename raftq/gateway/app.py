@@ -1,8 +1,9 @@
 """Assembles the ASGI application of the HTTP gateway: the SQS API, the dashboard, health probes and metrics."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,7 @@ def create_app(settings: Settings, shared_directory: Path | None = None) -> Star
     memory = GatewayMemory()  # The budgets for buffered requests and responses.
     sqs = SqsEndpoint(settings, clients, metrics, usage, stopping, memory)
     dashboard = Dashboard(settings, clients, shared_directory, memory)
+    not_ready = alru_cache(ttl=0.5)(Readiness(clients.probe).reasons)
 
     @asynccontextmanager
     async def lifespan(_app: Starlette) -> AsyncIterator[dict[str, Any]]:
@@ -54,8 +56,8 @@ def create_app(settings: Settings, shared_directory: Path | None = None) -> Star
     return Starlette(
         routes=[
             *_sqs_routes(settings, sqs),
-            *_probes(clients),
-            Route("/metrics", metrics.scrape),
+            *_probes(not_ready),
+            Route("/metrics", partial(metrics.scrape, not_ready)),
             *dashboard.routes(),
         ],
         middleware=[Middleware(HostCheck, settings, clients), Middleware(_SqsFirst, sqs)],
@@ -91,14 +93,12 @@ def _sqs_routes(settings: Settings, sqs: SqsEndpoint) -> list[Route]:
     return routes
 
 
-def _probes(clients: GatewayClients) -> list[Route]:
-    current_reasons = alru_cache(ttl=0.5)(Readiness(clients.probe).reasons)
-
+def _probes(not_ready: Callable[[], Awaitable[list[str]]]) -> list[Route]:
     async def health(_request: Request) -> Response:
         return JSONResponse({"live": True})
 
     async def ready(_request: Request) -> Response:
-        reasons = await current_reasons()
+        reasons = await not_ready()
         return JSONResponse({"ready": not reasons, "reasons": reasons}, 503 if reasons else 200)
 
     return [Route("/health/live", health), Route("/health/ready", ready)]

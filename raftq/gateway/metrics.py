@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from collections.abc import Awaitable, Callable, Iterator
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
@@ -13,7 +14,9 @@ from prometheus_client import (
     Histogram,
     generate_latest,
 )
+from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.multiprocess import MultiProcessCollector
+from prometheus_client.registry import Collector
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -26,6 +29,16 @@ if TYPE_CHECKING:
 
 _BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1, 5, 25)
 _COUNT_SECONDS: Final = 1.0
+
+
+class _ReadinessCollector(Collector):
+    """Reports the latest probe of this process. A `Gauge` would mix in the older probes of the others."""
+
+    is_ready = False
+
+    def collect(self) -> Iterator[Metric]:
+        text = "1 while /health/ready succeeds."
+        yield GaugeMetricFamily("raftq_gateway_ready", text, self.is_ready)
 
 
 class GatewayMetrics:
@@ -70,6 +83,8 @@ class GatewayMetrics:
         if "PROMETHEUS_MULTIPROC_DIR" in os.environ:
             self.registry = CollectorRegistry()
             MultiProcessCollector(self.registry)  # type: ignore[no-untyped-call]
+        self._readiness = _ReadinessCollector()
+        self.registry.register(self._readiness)
         if tls is not None:
             self.registry.register(CertificateCollector([tls]))
 
@@ -90,6 +105,10 @@ class GatewayMetrics:
         self._dropped_lines.inc(dropped - self._counted_lines)
         self._counted_lines = dropped
 
-    async def scrape(self, _request: Request) -> Response:
+    async def scrape(
+        self, not_ready: Callable[[], Awaitable[list[str]]], _request: Request
+    ) -> Response:
+        """Serve the metrics. It probes the cluster, because nothing else may be asking for readiness."""
+        self._readiness.is_ready = not await not_ready()
         self._count_dropped_lines()
         return Response(generate_latest(self.registry), media_type=CONTENT_TYPE_LATEST)

@@ -29,6 +29,9 @@ def test_a_revoked_token_and_a_lost_grant_are_named(tmp_path, log):
             assert json.loads(reply.text)["ready"] == (reply.status == 200)
             return reply.status == status and words in reply.text
 
+        # The metric comes first, because it must not depend on anybody probing.
+        sample = f"raftq_gateway_ready {float(status == 200)}"
+        until(lambda: sample in http("GET", f"{endpoint}/metrics").text)
         until(is_reported)
 
     file = tmp_path / "token"

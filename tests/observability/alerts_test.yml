@@ -88,6 +88,27 @@ tests:
           - {labels: '{alertname="RaftqQueueHasNoConsumers"}', value: 1}
           - {labels: '{alertname="RaftqDeadLetters"}', value: 1}
 
+  # A gateway or worker that stays unready alerts. One that restarts does not.
+  - interval: 1m
+    input_series:
+      - series: 'raftq_gateway_ready{job="raftq-gateway",instance="stuck"}'
+        values: 1x4 0x10 1x5
+      - series: 'raftq_gateway_ready{job="raftq-gateway",instance="restarted"}'
+        values: 1x10 0 1x9
+      - series: 'raftq_worker_ready{job="raftq-worker",instance="stuck"}'
+        values: 1x4 0x10 1x5
+      - series: 'raftq_worker_ready{job="raftq-worker",instance="restarted"}'
+        values: 1x8 0x2 1x8
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertname=~".*NotReady",alertstate="firing"})
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="RaftqGatewayNotReady",instance="stuck"}', value: 1}
+          - {labels: '{alertname="RaftqWorkerNotReady",instance="stuck"}', value: 1}
+      - expr: ALERTS{alertname=~".*NotReady"}
+        eval_time: 17m
+        exp_samples: []
+
   # Lasting failures alert through a change of leader. A brief burst and a busy queue's few errors do not.
   - interval: 1m
     input_series:

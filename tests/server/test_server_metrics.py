@@ -16,6 +16,7 @@ from support.waiting import until_async
 from raftq.archive.metrics import ArchiveCollector
 from raftq.archive.stats import ArchiveStats
 from raftq.embedded.metrics import metrics_page
+from raftq.gateway.metrics import GatewayMetrics
 from raftq.machine import Meta
 from raftq.metadata import CreateQueue, PartitionReady, encode
 from raftq.queue.commands import encode_configure
@@ -23,6 +24,9 @@ from raftq.queue.config import QueueConfig
 from raftq.server.stats import queue_metrics
 from raftq.standby.metrics import StandbyCollector
 from raftq.standby.progress import StandbyProgress
+from raftq.worker.admin import WorkerCollector
+from raftq.worker.health import WorkerHealth
+from raftq.worker.shutdown import ShutdownDeadline
 
 ROOT = Path(__file__).resolve().parents[2]
 ALERTS = ROOT / "deploy/prometheus/alerts.yml"
@@ -184,6 +188,8 @@ def page():
 def test_every_metric_that_is_mentioned_exists(page, path):
     page += generate_latest(ArchiveCollector(ArchiveStats(int))).decode()
     page += generate_latest(StandbyCollector(StandbyProgress(int))).decode()
+    page += generate_latest(GatewayMetrics().registry).decode()
+    page += generate_latest(WorkerCollector(WorkerHealth([], 1, ShutdownDeadline(0)))).decode()
     names = re.compile(r"raftq_\w+")
     assert set(names.findall(path.read_text())) - set(names.findall(page)) == set()
 
