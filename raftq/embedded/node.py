@@ -1,6 +1,7 @@
 """The public `Node`: what `raftq node` runs, and what a service can run itself."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, get_args
 
@@ -71,7 +72,8 @@ class Node(Lifecycle[BlockingNode]):
             A node that has joined also starts while that URL is unreachable.
         seeds: The host names of all nodes, as `[NAME=]HOST[:PEERPORT]`, in place of `members` and
             `join`. The node bootstraps their cluster, joins it, or replaces its own lost data directory.
-        replication_factor: Replicas of each queue group in a new cluster: 1, 3 or 5.
+        replication_factor: Replicas of each queue group in a new cluster: 1, 3 (the default) or 5.
+            The node warns if this, `groups` or `admin_password` is given and its cluster differs.
         run_in: "loop" (the default of `async with`) shares your event loop, "thread" (the default
             of `with`) runs on a private thread, and "process" in a child process.
         shared: All processes that open this data directory use one node. It runs in its own
@@ -125,7 +127,7 @@ class Node(Lifecycle[BlockingNode]):
         members: Mapping[str, str] | None = None,
         join: str | None = None,
         seeds: str | Sequence[str] | None = None,
-        replication_factor: int = 3,
+        replication_factor: int | None = None,
         run_in: RunIn | None = None,
         shared: bool = False,
         admin_listen: str | None = None,
@@ -196,6 +198,11 @@ class Node(Lifecycle[BlockingNode]):
         self._local = LoopRuntime(self._options)
         self._runtime: NodeRuntime = self._local
         self._addresses: BoundAddresses | None = None
+
+    def _note_given(self, *, groups: int, peer_port: int) -> None:
+        """Record the options of `raftq node` from which it has derived other arguments. 0 is none."""
+        given = self._local.given
+        self._local.given = replace(given, groups=groups or None, peer_port=peer_port or None)
 
     async def start(self) -> None:
         """Open the node's ports. This does not wait for other nodes; `ready` does.

@@ -43,6 +43,7 @@ from raftq.security import scram
 from raftq.security.pending_connections import small_port_limit
 from raftq.server import Address, Member, NodeConfig, read_buffer_memory, read_tuning
 from raftq.server import Node as ServerNode
+from raftq.server.given_settings import GivenSettings
 from raftq.text.parsing import Duration, Size
 from raftq.wire import operations as ops
 
@@ -72,7 +73,7 @@ class NodeOptions:
     peer_listen: str | None
     peer_advertise: str | None
     join: str | None
-    replication_factor: int
+    replication_factor: int | None
     groups: int
     labels: Mapping[str, str]
     expected_members: Mapping[str, str] | None
@@ -181,6 +182,12 @@ class LoopRuntime:
             tls_facts=self._tls.facts if self._tls else None,
         )
         self._config = _with_membership(self._config, options)
+        self.given = GivenSettings(
+            replication_factor=options.replication_factor,
+            groups=options.groups or None,
+            peer_address=self._config.new_peer_address,
+            admin_password=options.admin_password,
+        )
         admin_listen = options.admin_listen
         self._admin_address = parse_address(admin_listen) if admin_listen is not None else None
         self._admin_port: AdminPort | None = None
@@ -193,7 +200,7 @@ class LoopRuntime:
 
     async def start(self) -> BoundAddresses:
         self._failed = asyncio.get_running_loop().create_future()
-        config = replace(self._config, open_files=open_file_limit())
+        config = replace(self._config, open_files=open_file_limit(), given=self.given)
         password, reset = self._options.admin_password, self._options.reset_admin_password
         if password is not None:
             # Whether that feature level has users.
@@ -474,7 +481,9 @@ def _own_peer_address(options: NodeOptions) -> str:
 def _with_membership(config: NodeConfig, options: NodeOptions) -> NodeConfig:
     """Apply `join`, `replication_factor` and a new peer address. Raises: InvalidArgument."""
     factor: Any = options.replication_factor
-    if type(options.replication_factor) is not int or factor not in (1, 3, 5):
+    if factor is None:
+        factor = config.replication_factor
+    if type(factor) is not int or factor not in (1, 3, 5):
         raise InvalidArgument(f"the replication factor must be 1, 3 or 5, not {factor!r}")
     if factor != config.replication_factor and not levels.SCALING.at(config.max_feature_level):
         raise InvalidArgument(

@@ -102,7 +102,8 @@ class Bootstrap:
             f"the --cluster list ({configured}) differs from the members stored on node "
             f"{self.identity.name!r} ({stored}) and is ignored: the cluster has "
             f"{counted(len(self.identity.members), 'node')}. Editing --cluster does not add, remove or move "
-            "nodes (see --join and `raftq cluster relocate`); correct it or leave it out"
+            "nodes (see --join, `raftq cluster remove NAME`, --peer-advertise and `raftq cluster relocate`); "
+            "correct it or leave it out"
         )
         return [warning]
 

@@ -18,6 +18,7 @@ The layers, highest first. Each component gets the `NodeContext` and the lower c
     controller/          reconciles replicas, membership and leadership with the metadata
     dead_letters/        reads dead letters and forwards them to another queue
     erasure.py           erases deleted messages from disk within the time of `--erase-within`
+    ignored_settings.py  warns of the settings in `given_settings.py` that the cluster does not take
     deleted_data.py      tells why deleted messages are still stored
     handlers/            the data path: publish, receive, settle, transaction, read
     keys/                the key index of each replica, and reads by key

@@ -15,6 +15,7 @@ from raftq.limits import FEATURE_LEVEL
 from raftq.queue.machine import QueueMachine
 from raftq.server.buffers import BUFFER_BYTES_DEFAULT, BufferBudget
 from raftq.server.events import NodeEvents
+from raftq.server.given_settings import GivenSettings
 from raftq.server.log_leases import LogLeases
 from raftq.server.metadata_view import MetadataView
 from raftq.server.skip_notices import SkipNotices
@@ -61,6 +62,8 @@ class NodeConfig:
     reset_admin_password: bool = False
     tls_facts: Callable[[], TlsFacts] | None = None
     """Describes the certificates in use, if the node has TLS."""
+    given: GivenSettings = field(default_factory=GivenSettings)
+    """What the operator asked for, without defaults. The node warns where its cluster differs."""
 
 
 @dataclass(slots=True, eq=False)

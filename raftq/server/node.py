@@ -102,6 +102,7 @@ from raftq.server.handlers.relay.guests import GuestOperations
 from raftq.server.handlers.relay.sending import RequestRelay
 from raftq.server.handlers.settle import SettleHandler
 from raftq.server.handlers.transaction import TransactionHandler
+from raftq.server.ignored_settings import IgnoredSettings
 from raftq.server.keys.delete import DeleteKeyOperation
 from raftq.server.keys.indexer import KeyIndexer
 from raftq.server.keys.proposing import KeyRemovalFactory
@@ -291,8 +292,11 @@ class Node:
                 context, self.health, self._controller, self.access.exposed_addresses, logins.rows
             )
         )
+        ignored = IgnoredSettings(context, calls, self.dispatcher.confirmation)
         status = add(
-            StatusOperations(context, router, stats, self.replicas, self.health, facts.of_node)
+            StatusOperations(
+                context, router, stats, self.replicas, self.health, facts.of_node, ignored.warnings
+            )
         )
         self.listener = ClientListener(
             context,

@@ -21,6 +21,7 @@ from raftq.cli.framework.parent import exit_with_parent
 from raftq.cli.framework.passwords import read_password
 from raftq.cli.servers.node_settings import LOG_LEVELS, PROCESSES_MAX, NodeSettings, load_settings
 from raftq.client.transport.url import default_admin_password
+from raftq.embedded.address import parse_address
 from raftq.embedded.node import Node  # Not from the package, which would load the client too.
 from raftq.embedded.runtime import SHUTDOWN_SECONDS
 from raftq.env import loop, tls
@@ -230,6 +231,7 @@ def node(**options: Any) -> None:
     if settings.processes > 1:
         raise typer.Exit(_run_supervisor(settings, service, as_json=as_json))
     made = make_node(settings)
+    _note_given(made, settings, groups=settings.groups)
     # Move aside the directories that an earlier, larger --processes has left.
     retire_surplus(Path(settings.data), settings.name, 1)
     logs.configure(level=settings.log_level, json=settings.log_json)
@@ -296,6 +298,7 @@ def _run_supervised() -> int:
     survive_hangup()
     buffer_output(as_json=settings.log_json)
     made = make_node(settings, assignment.admin_password)
+    _note_given(made, settings, groups=assignment.given_groups)
     logs.configure(level=settings.log_level, json=settings.log_json, process=settings.name)
     tasks: list[asyncio.Task[None]] = []
 
@@ -359,6 +362,12 @@ def make_node(settings: NodeSettings, admin_password: str | None = None) -> Node
         admin_password=admin_password or _admin_password(settings),
         reset_admin_password=settings.reset_admin_password,
     )
+
+
+def _note_given(node: Node, settings: NodeSettings, *, groups: int) -> None:
+    """Tell the node the options that its arguments do not show, so that it can warn if they are ignored."""
+    peer_port = parse_address(settings.peer_listen).port if settings.peer_listen else 0
+    node._note_given(groups=groups, peer_port=peer_port)  # noqa: SLF001 - only this command needs it.
 
 
 def _problem(error: OSError, node: Node) -> str:

@@ -40,6 +40,8 @@ class ChildAssignment(msgspec.Struct, kw_only=True):
     settings: NodeSettings
     admin_password: str | None
     is_first: bool
+    given_groups: int = 0
+    """The value of --groups. The first process's settings have a default in place of 0."""
 
 
 def read_assignment() -> ChildAssignment:
@@ -87,6 +89,7 @@ def children_of(
             settings=replace(settings, admin_password_file=None),
             admin_password=admin_password,
             is_first=settings is processes[0],
+            given_groups=processes[-1].groups,
         )
         child = SupervisedProcess(
             name=settings.name,

@@ -36,7 +36,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
     seeds: list[str] | str | None = None
     rack: str | None = None
     processes: Annotated[int, msgspec.Meta(ge=1, le=PROCESSES_MAX)] = 1
-    replication_factor: int = 3
+    replication_factor: int | None = None
     groups: Annotated[int, msgspec.Meta(ge=0)] = 0
     max_feature_level: int | None = None
     election_timeout: float | str | None = None

@@ -30,7 +30,6 @@ from raftq.server.routing.router import Router
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.node_stats import NodeStats
-from raftq.text.plurals import counted
 from raftq.version import VERSION
 from raftq.wire import cbor
 from raftq.wire import operations as ops
@@ -50,7 +49,9 @@ class StatusOperations:
         replicas: ReplicaStore,
         health: GroupHealth,
         facts: Callable[[], ops.NodeFacts],
+        ignored_settings: Callable[[], list[str]],
     ) -> None:
+        self._ignored_settings = ignored_settings
         self._facts = facts
         self._health = health
         self._context = context
@@ -249,8 +250,8 @@ class StatusOperations:
             "state": identity.state,
             "log_leases": context.log_leases.describe(with_owners=request.principal.may("audit")),
             "warnings": [
-                *context.host.warnings(),
-                *_fewer_replicas(context),
+                # Both report a member that --seeds lacks.
+                *dict.fromkeys([*context.host.warnings(), *self._ignored_settings()]),
                 *map(_cut_text, cut_links),
                 *(self._rack_warnings(machine) if machine else ()),
             ],
@@ -312,24 +313,6 @@ def _unfinished_moves(machine: MetadataMachine, request: Request) -> list[ops.Mo
     sees = request.principal.sees
     visible = (each for each in moves if all(sees(part["name"]) for part in each["parts"]))
     return [{**each, "note": ""} for each in islice(visible, _MOVES_MAX)]
-
-
-def _fewer_replicas(context: NodeContext) -> list[str]:
-    """Warn if `--replication-factor` is above the cluster's, where it has no effect.
-
-    With --seeds the command line describes the cluster, so a raised factor seems to apply.
-    """
-    machine, wanted = context.metadata.machine, context.config.replication_factor
-    if not context.host.bootstrap_state.seeds or machine is None or len(machine.groups()) < 2:
-        return []
-    if (factor := machine.settings.replication_factor) >= wanted:
-        return []
-    warning = (
-        f"the cluster keeps {counted(factor, 'replica')} of each group, but node {context.config.name!r} has "
-        f"--replication-factor {wanted}, which applies only to a new cluster; start it with "
-        f"--replication-factor {factor}, or run: raftq cluster configure --replication-factor {wanted}"
-    )
-    return [warning]
 
 
 def _cut_text(link: ops.CutLink) -> str:

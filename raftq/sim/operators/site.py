@@ -19,6 +19,7 @@ from raftq.host.tuning import Tuning
 from raftq.ids import Micros
 from raftq.limits import FEATURE_LEVEL
 from raftq.server import Address, Node, NodeConfig
+from raftq.server.given_settings import GivenSettings
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import CLIENT_PORT, PEER_PORT
 from raftq.sim.deployment.setup import OPEN, ClusterSetup
@@ -102,7 +103,9 @@ class SimSite:
                 config, self.url_of(hosts) if host in joiners else None
             )
 
-    def list_seeds(self, hosts: Sequence[str], *, replication_factor: Literal[1, 3, 5] = 3) -> None:
+    def list_seeds(
+        self, hosts: Sequence[str], *, replication_factor: Literal[1, 3, 5] | None = None
+    ) -> None:
         """Give these hosts one list of --seeds, for their next start. A node is named as its host up to a dot."""
         self.nodes = hosts
         seeds = tuple(Member(host.partition(".")[0], host, PEER_PORT) for host in hosts)
@@ -111,7 +114,8 @@ class SimSite:
                 seed.name,
                 Address(seed.host, CLIENT_PORT),
                 seeds,
-                replication_factor=replication_factor,
+                replication_factor=replication_factor or 3,
+                given=GivenSettings(replication_factor=replication_factor),
                 tuning=self._tuning,
             )
             self.commands[seed.host] = CommandLine(config, has_seeds=True)
