@@ -5,6 +5,7 @@ from raftq.env.boot import boot_number
 from raftq.env.clock import RealClock
 from raftq.env.disk import RealDisk
 from raftq.env.entropy import RealEntropy
+from raftq.env.machine import RealMachineInfo
 from raftq.env.network import RealNetwork
 from raftq.env.process import RealProcessInfo
 
@@ -19,4 +20,5 @@ def environment_of(disk: RealDisk) -> Environment:
         entropy=entropy,
         boot=boot_number(entropy),
         process=RealProcessInfo(),
+        machine=RealMachineInfo(disk.root),
     )

@@ -4,6 +4,7 @@ Nodes and clients use only these, so the same code runs on real hardware and in 
 simulator (`raftq.sim`). The modules here are the real implementations:
 
     clock, entropy, boot          time, randomness and the machine's boot id
+    machine                       the kernel, and the file system of the data directory
     disk, aio, disk_threads       the data directory, and background syncs by Linux AIO or threads
     lookups                       whether files exist, without hiding I/O errors
     syncing                       a blocking sync of a file or directory, by path
@@ -37,7 +38,7 @@ Rules
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 from raftq.ids import Micros
 
@@ -261,6 +262,25 @@ class ProcessInfo(Protocol):
     def resident_bytes(self) -> int: ...
 
 
+class FileSystem(NamedTuple):
+    """Where a data directory is stored, such as "ext4". A reboot erases a volatile one."""
+
+    name: str
+    is_volatile: bool
+
+
+class MachineInfo(Protocol):
+    """What a node tells `raftq cluster check` about its machine. None is unknown. No decision depends on it."""
+
+    @property
+    def kernel(self) -> str | None:
+        """The same for all processes and containers on one running kernel, and for no others."""
+        ...
+
+    @property
+    def file_system(self) -> FileSystem | None: ...
+
+
 @dataclass(frozen=True, slots=True)
 class Environment:
     """The clock, disk, network, randomness and boot id from which a node is built."""
@@ -275,3 +295,4 @@ class Environment:
     peer_network: Network | None = None
     """For connections between nodes, if they are secured differently from those of clients."""
     process: ProcessInfo | None = None
+    machine: MachineInfo | None = None

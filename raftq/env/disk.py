@@ -389,6 +389,10 @@ class RealDisk:
             self._reserve.close(fd)
             full.unlink(missing_ok=True)
 
+    @property
+    def root(self) -> pathlib.Path:
+        return self._root
+
     def free_bytes(self) -> int:
         """The free space, or its last known value after an error. If the disk has failed, a write reports that."""
         try:

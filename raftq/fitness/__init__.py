@@ -7,8 +7,10 @@
     trial         has the nodes try their disks and connections
     replication   the risks to quorums
     storage       the risks of disks and backups
+    machines      the risks of shared kernels, volatile file systems and wrong clocks
     access        the risks of ports, certificates and logins
     queues        the risks of subscriptions
+    scope         what was examined
     report        the result, as text and as JSON
     remedies      writes the shell commands
     thresholds    when something becomes a risk

@@ -3,10 +3,11 @@
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
-from raftq.fitness import access, queues, replication, storage
+from raftq.fitness import access, machines, queues, replication, storage
 from raftq.fitness.facts import Facts, Unknown
 from raftq.fitness.remedies import Remedies
 from raftq.fitness.report import SHOWN_MAX, Finding, FitnessReport, Risk
+from raftq.fitness.scope import examined
 from raftq.fitness.survival import survival, verdict
 from raftq.fitness.thresholds import DISK_LOW_BYTES
 from raftq.limits import FEATURE_LEVEL, MIB
@@ -21,9 +22,11 @@ RULES: Final[dict[str, Callable[[Facts, Remedies], Iterator[Risk]]]] = {
     "trial_failed": replication.trial_failed,
     "cut_link": replication.cut_link,
     "single_copy": replication.single_copy,
-    "shared_host": replication.shared_host,
+    "shared_host": machines.shared_host,
     "shared_rack": replication.shared_rack,
     "disk_full": storage.disk_full,
+    "volatile_data": machines.volatile_data,
+    "wrong_clock": machines.wrong_clock,
     "no_backup": storage.no_backup,
     "backup_old": storage.backup_old,
     "open_port": access.open_port,
@@ -47,6 +50,11 @@ def assess(facts: Facts, remedies: Remedies, ignore: Collection[str] = ()) -> Fi
                 found.append(Finding(name, risk.text, risk.remedy))
         except Unknown as reason:
             unchecked.append(Finding(name, str(reason)))
+    notes = list(_notes(facts))
+    try:
+        notes += queues.early_acks(facts)
+    except Unknown as reason:
+        unchecked.append(Finding("early_acks", str(reason)))
     survives = survival(facts)
     return FitnessReport(
         verdict=verdict(facts, survives),
@@ -54,14 +62,13 @@ def assess(facts: Facts, remedies: Remedies, ignore: Collection[str] = ()) -> Fi
         risks=[each for each in found if each.name not in ignore],
         ignored=[each for each in found if each.name in ignore],
         unchecked=[each for each in unchecked if each.name not in ignore],
-        notes=list(_notes(facts)),
+        notes=notes,
+        examined=list(examined(facts)),
     )
 
 
 def _notes(facts: Facts) -> Iterator[Finding]:
-    hosts = abridged(sorted(set(facts.hosts.values())), SHOWN_MAX)
-    text = f"A host is the peer address as written ({hosts}), so two names of one machine count as two."
-    yield Finding("hosts", text)
+    yield from machines.host_notes(facts)
     if facts.racks and (unracked := sorted(facts.hosts.keys() - facts.racks.keys())):
         text = f"No rack is set for {abridged(unracked, SHOWN_MAX)}. Start every node with --rack."
         yield Finding("missing_rack", text)

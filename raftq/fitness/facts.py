@@ -32,6 +32,16 @@ class Missing(NamedTuple):
 _NOT_TRIED: Final = Missing("The nodes were not tried.")
 
 
+_NOT_ASKED: Final = Missing("The nodes were not asked for their clocks.")
+
+
+class TimeSpan(NamedTuple):
+    """A span in microseconds, which `began` at that time of the checking machine's wall clock."""
+
+    began: int
+    duration: int
+
+
 class Unknown(Exception):
     """A rule needs facts that are missing. The message says why they are."""
 
@@ -51,11 +61,39 @@ class Facts:
     cluster: ops.ClusterFacts | Missing
     queues: list[ops.NamedSample] | Missing
     trial: TrialResults | Missing = _NOT_TRIED
+    asked: TimeSpan | Missing = _NOT_ASKED
+    """From the request for `cluster` to its response."""
 
     @cached_property
     def hosts(self) -> dict[str, str]:
-        """The host of each node."""
+        """The host of each node's peer address, by which replicas are placed."""
         return {node["name"]: host_of(node["peer"]) for node in self.status["nodes"]}
+
+    @cached_property
+    def machines(self) -> dict[str, str]:
+        """The host of each node for the verdict: addresses that share a kernel are joined, as in `a+b`."""
+        joined = {host: {host} for host in self.hosts.values()}
+        host_with: dict[str, str] = {}
+        for name, kernel in self.kernels.items():
+            host = self.hosts[name]
+            hosts = joined[host] | joined[host_with.setdefault(kernel, host)]
+            joined |= dict.fromkeys(hosts, hosts)
+        return {name: "+".join(sorted(joined[host])) for name, host in self.hosts.items()}
+
+    @cached_property
+    def machine_facts(self) -> dict[str, ops.MachineFacts]:
+        """The members that reported on their machines."""
+        return {
+            name: node["machine"]
+            for name, node in self.nodes.items()
+            if "machine" in node and name in self.hosts
+        }
+
+    @cached_property
+    def kernels(self) -> dict[str, str]:
+        """The kernel of each node that knows it."""
+        machines = self.machine_facts
+        return {name: kernel for name in machines if (kernel := machines[name]["kernel"])}
 
     @cached_property
     def racks(self) -> dict[str, str]:
@@ -90,6 +128,13 @@ class Facts:
     def require_nodes(self) -> None:
         """Check that `nodes` has every member. Raises: Unknown."""
         self.require_replicas()
+        _require_responses(self.hosts.keys() - self.up)
+
+    def require_machines(self) -> None:
+        """Check that `machine_facts` has every member. Raises: Unknown."""
+        responding = known(self.cluster)["nodes"].keys() & self.hosts.keys()
+        if older := sorted(responding - self.machine_facts.keys()):
+            raise Unknown(f"The release on {abridged(older, SHOWN_MAX)} does not report this.")
         _require_responses(self.hosts.keys() - self.up)
 
     def each_disk(self) -> Iterator[tuple[str, ops.NodeFacts | ops.NodeLoad]]:

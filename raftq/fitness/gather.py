@@ -12,7 +12,7 @@ from raftq import levels
 from raftq.client.client import AsyncClient
 from raftq.client.compat import older_nodes
 from raftq.errors import RaftqError
-from raftq.fitness.facts import Facts, Missing
+from raftq.fitness.facts import Facts, Missing, TimeSpan
 from raftq.fitness.replication import is_stopped
 from raftq.fitness.trial import TRIAL_SECONDS, run_trials
 from raftq.ids import METADATA_GROUP
@@ -61,13 +61,16 @@ async def _without_queues(client: AsyncClient, seconds: float) -> Facts:
     bare = Facts(status, cluster=_NO_QUORUM, queues=_NO_QUORUM)
     if not any(each.group == METADATA_GROUP and not is_stopped(each) for each in bare.quorums):
         return bare
+    clock = client._outside.clock  # noqa: SLF001 - the simulator supplies it.
+    began, began_monotonic = clock.wall(), clock.monotonic()
     cluster = await _cluster_facts(client, status, seconds)
+    asked = TimeSpan(began, duration=clock.monotonic() - began_monotonic)
     if cluster is _NO_PERMISSION:
         return Facts(status, cluster, queues=_NO_PERMISSION)
     if isinstance(cluster, Missing) and cluster.is_outage:
         # The cause may be a node that has just failed.
         return Facts(await client.status(), cluster, queues=cluster)
-    return Facts(status, cluster, queues=[])
+    return Facts(status, cluster, queues=[], asked=asked)
 
 
 async def _cluster_facts(

@@ -1,15 +1,16 @@
 """Finds the risks of subscriptions, for `raftq cluster check`.
 
 These are messages that nobody consumes, and messages that are dropped because they match no filter.
+It also notes the queues that acknowledge sends early.
 """
 
 import shlex
 from collections.abc import Iterator
 from typing import Final
 
-from raftq.fitness.facts import Facts, Missing
+from raftq.fitness.facts import Facts, Missing, Unknown, known
 from raftq.fitness.remedies import Remedies
-from raftq.fitness.report import Risk
+from raftq.fitness.report import SHOWN_MAX, Finding, Risk
 from raftq.fitness.thresholds import UNCONSUMED_SECONDS
 from raftq.limits import SECOND
 from raftq.reserved_names import MOVE_GUARD_PREFIX
@@ -84,6 +85,22 @@ def unmatched_messages(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
             # This name is free, because "default" never has a filter.
             command = remedies.raftq("queue subscribe --start latest", queue["name"], "default")
             yield Risk(text, command)
+
+
+def early_acks(facts: Facts) -> Iterator[Finding]:
+    """Note the queues that acknowledge a send before a quorum has it. Raises: Unknown."""
+    early = known(facts.cluster).get("early_acks")
+    if early is None:
+        raise Unknown("The release on the metadata leader does not report this.")
+    if not early["count"]:
+        return
+    shown = [f"{name} (acks={acks})" for name, acks in early["queues"].items()][:SHOWN_MAX]
+    rest = early["count"] - len(shown)
+    text = (
+        f"Sends to {', '.join(shown)}{f' and {rest} more' if rest else ''} are acknowledged before a "
+        "quorum has them, so losing one node can lose them. `raftq queue update QUEUE --acks quorum` ends that."
+    )
+    yield Finding("early_acks", text)
 
 
 def formerly_unmatched(facts: Facts) -> list[str]:

@@ -156,7 +156,7 @@ def cut_link(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
 
 
 def single_copy(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
-    exposed = [quorum for quorum in facts.quorums if not _is_replicated(quorum)]
+    exposed = [quorum for quorum in facts.quorums if not is_replicated(quorum)]
     if not exposed:
         return
     text = f"Losing one node or disk could stop {_groups(exposed)}, because there are fewer than three copies."
@@ -183,7 +183,7 @@ def _shared(
     """Report groups that one lost host or rack would stop. Voters that are down or too few are other risks."""
     domains: set[str] = set()
     exposed = []
-    for quorum in filter(_is_replicated, facts.quorums):
+    for quorum in filter(is_replicated, facts.quorums):
         if critical := critical_domains(quorum._replace(obstacles={}, neighbours=None), domain_of):
             domains |= critical
             exposed.append(quorum)
@@ -193,18 +193,25 @@ def _shared(
         text = f"Losing {kind} {_names(domains)} would stop {_groups(exposed)}."
     else:
         text = f"Losing one of the {kind}s {_names(domains)} could stop {_groups(exposed)}."
-    sizes = list(Counter(domain_of.get(node) for node in _staying(facts)).values())
-    if added := _nodes_needed(sizes, facts):
-        lacking = counted(added, "more node")
-        yield _add_nodes(
-            facts, f"{text} The cluster needs {lacking}, each with a {kind} of its own."
-        )
+    if (risk := too_few_domains(kind, domain_of, facts, text)) is not None:
+        yield risk
         return
     if kind == "host" and _has_host_in_two_racks(facts):
         text += " Racks are spread first, so restart the nodes of each host with the same --rack."
     if down := set(_staying(facts)) - facts.up:
         text += f" A node that is down takes no replica, so first start {_names(down)}."
     yield Risk(f"{text} Spread the replicas:", remedies.raftq("cluster rebalance --wait"))
+
+
+def too_few_domains(
+    kind: str, domain_of: Mapping[str, str], facts: Facts, text: str
+) -> Risk | None:
+    """Return `text` as a risk that asks for more nodes, or None if the hosts or racks are enough."""
+    sizes = list(Counter(domain_of.get(node) for node in _staying(facts)).values())
+    if not (added := _nodes_needed(sizes, facts)):
+        return None
+    lacking = counted(added, "more node")
+    return _add_nodes(facts, f"{text} The cluster needs {lacking}, each with a {kind} of its own.")
 
 
 def _nodes_needed(sizes: list[int], facts: Facts) -> int:
@@ -259,7 +266,7 @@ def _add_nodes(facts: Facts, text: str) -> Risk:
     return Risk(f"{text} On each new host, set {', '.join(needed)}, and run:", command)
 
 
-def _is_replicated(quorum: Quorum) -> bool:
+def is_replicated(quorum: Quorum) -> bool:
     return all(len(voters) >= 3 for voters in quorum.majorities)
 
 

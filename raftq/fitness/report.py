@@ -21,7 +21,7 @@ class Risk(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """A risk, a note or something unchecked. Only a risk has a `remedy`."""
+    """A risk, a note, or something unchecked or examined. Only a risk has a `remedy`."""
 
     name: str
     text: str
@@ -53,6 +53,7 @@ class FitnessReport:
     ignored: list[Finding]
     unchecked: list[Finding]
     notes: list[Finding]
+    examined: list[Finding]
 
     def lines(self) -> Iterator[ReportLine]:
         """Yield the lines between the verdict and the summary. They are few, however large the cluster is."""
@@ -68,8 +69,13 @@ class FitnessReport:
         yield from (ReportLine("note", note) for note in self.notes)
 
     @property
+    def scope(self) -> str:
+        """What was examined, as a sentence."""
+        return f"Examined: {'; '.join(each.text for each in self.examined) or 'nothing'}."
+
+    @property
     def summary(self) -> str:
-        parts = [counted(len(self.risks), "risk") if self.risks else "No risk found"]
+        parts = [counted(len(self.risks), "risk")]
         if self.ignored:
             parts.append(f"{len(self.ignored)} ignored")
         if self.unchecked:
@@ -84,6 +90,7 @@ class FitnessReport:
             "ignored": [each._asdict() for each in self.ignored],
             "unchecked": [{"name": each.name, "text": each.text} for each in self.unchecked],
             "notes": [{"name": each.name, "text": each.text} for each in self.notes],
+            "examined": [{"name": each.name, "text": each.text} for each in self.examined],
         }
 
 

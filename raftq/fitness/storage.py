@@ -31,8 +31,11 @@ def backup_old(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
         yield _back_up(f"The last backup is from {time_text(backup_at)}.", facts, remedies)
 
 
-def _back_up(text: str, facts: Facts, remedies: Remedies) -> Risk:
+def backup_command(facts: Facts, remedies: Remedies) -> str:
     # A directory holds the backups of one cluster, and a restored cluster is another.
-    directory = f"raftq-backups-{facts.status['cluster'][:8]}"
+    return remedies.raftq("backup create", f"raftq-backups-{facts.status['cluster'][:8]}")
+
+
+def _back_up(text: str, facts: Facts, remedies: Remedies) -> Risk:
     advice = "Back it up every day, to a disk or bucket that no node uses:"
-    return Risk(f"{text} {advice}", remedies.raftq("backup create", directory))
+    return Risk(f"{text} {advice}", backup_command(facts, remedies))

@@ -15,7 +15,7 @@ _ANSWERS: Final = {True: "yes", False: "no", None: "unchecked"}
 
 def survival(facts: Facts) -> Survival:
     """Return the verdict. Incomplete facts can prove a "no", but never a "yes"."""
-    host = _survives(facts, facts.hosts)
+    host = _survives(facts, facts.machines)
     rack = _survives(facts, facts.racks) if facts.racks else None
     if rack and len(facts.racks) < len(facts.hosts):
         rack = None

@@ -172,6 +172,7 @@ class Node:
         on_failure: Callable[[BaseException], None] | None = None,
         dial: Dial | None = None,
     ) -> None:
+        self._system_clock = environment.clock
         self.clock = SteadyClock(environment, confirm_micros=config.tuning.clock_confirm_micros)
         self.environment = environment = replace(environment, clock=self.clock)
         self.config = config
@@ -289,7 +290,12 @@ class Node:
         logins = self.access.services.authenticator.recent
         facts = add(
             FactsOperation(
-                context, self.health, self._controller, self.access.exposed_addresses, logins.rows
+                context,
+                self.health,
+                self._controller,
+                self.access.exposed_addresses,
+                logins.rows,
+                self._system_clock,
             )
         )
         ignored = IgnoredSettings(context, calls, self.dispatcher.confirmation)

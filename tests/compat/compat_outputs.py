@@ -353,6 +353,7 @@ def _eighth_release(recorder, node):
     call("wake", name="exports", id=queue["id"], offsets=[[0, 1]], **partition)
     call("pass_letters", group=queue["partitions"][0]["group"], queue=queue["id"], **partition)
     call("cluster_facts")
+    command(node.url, "queue", "create", "early", "--acks", "leader")  # So that there is a note.
     [report] = command(node.url, "cluster", "check", statuses=(1,))
     recorder.note("raftq cluster check", report)
 

@@ -14,10 +14,25 @@ python3() {
   cat > "$3/bin/pip" <<'END'
 #!/bin/bash -e
 package=$(realpath -e "${2%%[*}/raftq")
-printf '#!/bin/bash\nPYTHONPATH=%q exec %q -P -m raftq "$@"\n' "${package%/*}" "$PYTHON" > "${0%/*}/raftq"
+site=$(realpath "${0%/*}/..")
+printf '#!/bin/bash\nPYTHONPATH=%q exec %q -P -m raftq "$@"\n' "${package%/*}:$site" "$PYTHON" > "${0%/*}/raftq"
 chmod 755 "${0%/*}/raftq"
 END
   chmod 755 "$3/bin/pip"
+  # Each machine seems to have a kernel of its own, and a disk even if the test's directory is in memory.
+  cat > "$3/sitecustomize.py" <<'END'
+import os
+from pathlib import Path
+
+def read_bytes(path, read=Path.read_bytes):
+    if str(path) == "/proc/sys/kernel/random/boot_id":
+        return f"{os.uname().nodename} {__file__}".encode()
+    if str(path) == "/proc/self/mountinfo":
+        return read(path).replace(b" - tmpfs ", b" - ext4 ")
+    return read(path)
+
+Path.read_bytes = read_bytes
+END
 }
 
 unit() { sed -n "s/^$2=//p" "$ROOT/etc/systemd/system/$1.service"; }

@@ -45,7 +45,7 @@ def check(
 ) -> None:
     """Say what the cluster would survive now, and print each risk with a command that removes it.
 
-    It changes nothing. What it cannot see, for example without the admin permission, is listed as
+    It changes nothing, and lists what it examined. What it cannot see, for example without the admin permission, is listed as
     unchecked. Exit status: 1 if there is a risk, otherwise 0.
 
     ```
@@ -85,4 +85,5 @@ def _show(report: FitnessReport) -> None:
         print_text(f"{kind} {finding.name}: {finding.text}")
         if finding.remedy:
             print_text(f"    {finding.remedy}")
+    print_text(report.scope)
     print_text(report.summary)

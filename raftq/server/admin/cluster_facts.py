@@ -2,8 +2,11 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import Final
 
+from raftq.env import Clock
 from raftq.ids import METADATA_GROUP, GroupId
+from raftq.metadata import MetadataMachine
 from raftq.placement.quorum import Quorum
 from raftq.security.expiry import expiring_tokens
 from raftq.server.context import NodeContext
@@ -13,6 +16,8 @@ from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.group_health import GroupHealth
 from raftq.wire import operations as ops
+
+_EARLY_ACKS_MAX: Final = 100
 
 
 @dataclass
@@ -24,6 +29,8 @@ class FactsOperation:
     controller: ClusterController
     exposed_addresses: Callable[[], list[str]]
     recent_logins: Callable[[int], list[ops.RecentLogin]]
+    system_clock: Clock
+    """Not the node's own clock, which hides a jump until it is too late to correct it."""
 
     def of_node(self) -> ops.NodeFacts:
         context = self.context
@@ -35,6 +42,17 @@ class FactsOperation:
             "behind": list(self._replicas_behind()),
             "free_bytes": context.environment.disk.free_bytes(),
             "is_full": any(group.log.is_full for group in context.host.groups.values()),
+            "machine": self._machine_facts(),
+        }
+
+    def _machine_facts(self) -> ops.MachineFacts:
+        machine = self.context.environment.machine
+        file_system = machine.file_system if machine else None
+        return {
+            "kernel": machine.kernel if machine else None,
+            "file_system": file_system.name if file_system else None,
+            "is_volatile": file_system is not None and file_system.is_volatile,
+            "clock": self.system_clock.wall(),
         }
 
     def _replicas_behind(self) -> Iterator[tuple[GroupId, int]]:
@@ -72,7 +90,17 @@ class FactsOperation:
             "neighbours": report.neighbours,  # Whom each node reaches, if two cannot connect.
             "groups": [_voters(report.quorum(group)) for group in groups],
             "failed": waiting_groups(self.controller.view(machine)),
+            "early_acks": _early_acks(machine),
         }
+
+
+def _early_acks(machine: MetadataMachine) -> ops.EarlyAcks:
+    early = sorted(
+        (queue.name, str(acks))
+        for queue in machine.queues()
+        if (acks := queue.config.get("acks", "quorum")) != "quorum" and queue.state != "deleting"
+    )
+    return {"count": len(early), "queues": dict(early[:_EARLY_ACKS_MAX])}
 
 
 def _voters(quorum: Quorum) -> ops.GroupVoters:

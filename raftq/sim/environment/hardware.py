@@ -9,7 +9,7 @@ Rules
 
 from dataclasses import dataclass
 
-from raftq.env import Environment
+from raftq.env import Environment, FileSystem
 from raftq.ids import Micros
 from raftq.sim.environment.clock import RATE_ONE, SimClock
 from raftq.sim.environment.disk import SimDisk
@@ -25,6 +25,8 @@ SYNC_MICROS_MIN = 150
 SYNC_MICROS_MAX = 2_000
 """Each machine draws its own clock errors and sync latency from these ranges."""
 
+_DISK = FileSystem("simulated", is_volatile=False)
+
 
 class Hardware:
     """The machine `name`. With `host`, it shares that network host, and its power supply, with others."""
@@ -35,6 +37,7 @@ class Hardware:
         choose = generator(seed, "hardware", name)
         self.name = name
         self.host = host or name
+        self.machine = SimMachineInfo(kernel=self.host)
         self.starts = 0
         self.boot = 1
         """The boot number. A power loss increments it; killing the process does not."""
@@ -72,6 +75,7 @@ class Hardware:
             entropy=SimEntropy(self._seed, "process", self.name, str(self.starts)),
             boot=self.boot,
             process=SimProcessInfo(self.name, self.starts),
+            machine=self.machine,
         )
         return self.process, environment
 
@@ -103,6 +107,14 @@ class Hardware:
         self.process = None
         process.kill()
         return process
+
+
+@dataclass
+class SimMachineInfo:
+    """What a simulated machine says about itself. It changes nothing in how the machine behaves."""
+
+    kernel: str | None
+    file_system: FileSystem | None = _DISK
 
 
 @dataclass(frozen=True)

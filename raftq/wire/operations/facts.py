@@ -27,6 +27,18 @@ class RecentLogin(TypedDict):
     age_us: int
 
 
+class MachineFacts(TypedDict):
+    """A node's machine. Nodes on one `kernel` have the same value, and `clock` is the system's wall clock.
+
+    `file_system` is that of the data directory, and `is_volatile` if a reboot erases it. Null is unknown.
+    """
+
+    kernel: str | None
+    file_system: str | None
+    is_volatile: bool
+    clock: int
+
+
 class NodeFacts(TypedDict):
     """What only one node knows. `exposed` has its addresses beyond loopback, and `behind` the replicas that it sees lag."""
 
@@ -36,6 +48,7 @@ class NodeFacts(TypedDict):
     behind: list[Annotated[tuple[GroupId, int], "group, replica"]]
     free_bytes: int
     is_full: bool
+    machine: NotRequired[MachineFacts]
 
 
 class GroupVoters(TypedDict):
@@ -47,6 +60,13 @@ class GroupVoters(TypedDict):
     voters: list[Annotated[tuple[ReplicaId, str, str | None], "replica, node, obstacle"]]
 
 
+class EarlyAcks(TypedDict):
+    """How many queues acknowledge sends before a quorum has them, and the `acks` of the first 100 by name."""
+
+    count: int
+    queues: dict[str, str]
+
+
 class ClusterFacts(TypedDict):
     now: int
     backup_at: int | None
@@ -55,6 +75,7 @@ class ClusterFacts(TypedDict):
     neighbours: dict[str, list[str]]
     groups: list[GroupVoters]
     failed: NotRequired[dict[str, list[GroupId]]]
+    early_acks: NotRequired[EarlyAcks]
 
 
 CLUSTER_FACTS = Operation(
@@ -63,7 +84,7 @@ CLUSTER_FACTS = Operation(
 """What `raftq cluster check` needs beyond `status`. `nodes` has those that responded, with null for an older
 release. `tokens` has those that expire. While a link is cut, `neighbours` has the nodes that each reaches directly.
 `failed` has the nodes that are past the down timeout and not draining, each with the groups that wait for it because a
-rebuild would give one host their majority. Release 0.8.0 omits it."""
+rebuild would give one host their majority. Release 0.8.0 omits it, `early_acks` and each node's `machine`."""
 
 
 class NodeTrial(TypedDict):
