@@ -95,7 +95,7 @@ def _read_mounts() -> dict[str, _Mount]:
 
 
 def _mount_id(path: Path) -> str:
-    """Raises: OSError, LookupError."""
+    """Return the id of the mount that holds `path`. Raises: OSError, LookupError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         details = Path(f"/proc/self/fdinfo/{descriptor}").read_text("ascii")

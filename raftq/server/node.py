@@ -287,6 +287,22 @@ class Node:
         )
 
         self._build_control_plane(context, router, calls)
+        status = self._build_status(context, router, calls)
+        self.listener = ClientListener(
+            context,
+            router,
+            coalescer,
+            disconnects,
+            self.access.services,
+            stats.slow_texts,
+            status.routes_checksum,
+        )
+        self.shutdown = GracefulShutdown(context, router, self.listener)
+
+    def _build_status(
+        self, context: NodeContext, router: Router, calls: NodeCalls
+    ) -> StatusOperations:
+        add = self.dispatcher.add
         logins = self.access.services.authenticator.recent
         facts = add(
             FactsOperation(
@@ -299,21 +315,17 @@ class Node:
             )
         )
         ignored = IgnoredSettings(context, calls, self.dispatcher.confirmation)
-        status = add(
+        return add(
             StatusOperations(
-                context, router, stats, self.replicas, self.health, facts.of_node, ignored.warnings
+                context,
+                router,
+                self.stats,
+                self.replicas,
+                self.health,
+                facts.of_node,
+                ignored.warnings,
             )
         )
-        self.listener = ClientListener(
-            context,
-            router,
-            coalescer,
-            disconnects,
-            self.access.services,
-            stats.slow_texts,
-            status.routes_checksum,
-        )
-        self.shutdown = GracefulShutdown(context, router, self.listener)
 
     def _build_control_plane(self, context: NodeContext, router: Router, calls: NodeCalls) -> None:
         add, stats, health, replicas = self.dispatcher.add, self.stats, self.health, self.replicas

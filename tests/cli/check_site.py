@@ -60,6 +60,13 @@ class Site(Growing):
         )
         await super()._run(name, environment, config)
 
+    def boot(self, name, *arguments, **options):
+        """The wall clock of a new simulated machine begins at the time at which the others began."""
+        if name not in self.machines:
+            machine = self.machines[name] = Hardware(self.loop, self.fabric, name, seed=1)
+            machine.clock.jump_wall(self.loop.now)
+        return super().boot(name, *arguments, **options)
+
     def follower(self, group):
         return next(name for name in self.names if name != self.leader(group))
 
