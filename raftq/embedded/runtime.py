@@ -480,10 +480,10 @@ def _own_peer_address(options: NodeOptions) -> str:
 
 def _with_membership(config: NodeConfig, options: NodeOptions) -> NodeConfig:
     """Apply `join`, `replication_factor` and a new peer address. Raises: InvalidArgument."""
-    factor: Any = options.replication_factor
-    if factor is None:
-        factor = config.replication_factor
-    if type(factor) is not int or factor not in (1, 3, 5):
+    given = options.replication_factor
+    factor: Any = config.replication_factor if given is None else given
+    is_integer = type(factor) is int
+    if not is_integer or factor not in (1, 3, 5):
         raise InvalidArgument(f"the replication factor must be 1, 3 or 5, not {factor!r}")
     if factor != config.replication_factor and not levels.SCALING.at(config.max_feature_level):
         raise InvalidArgument(
