@@ -32,10 +32,15 @@ def has_encrypted_sibling(
     """
     existing = by_name(queues)
     encrypted = {name for name, queue in existing.items() if queue.config.get("encrypted")}
-    logs = {prefix + name for name in (*APPLICATION_LOGS, FLOWS_QUEUE)}
-    if not encrypted.isdisjoint([*logs, *sources]):
+    if has_encrypted_log(existing, prefix) or not encrypted.isdisjoint(sources):
         return True
     return log in _FOR_FLOWS and any(_is_own(prefix, name, existing) for name in encrypted)
+
+
+def has_encrypted_log(queues: QueuesByName, prefix: str) -> bool:
+    """Return whether one of the application's logs, or its queue of flows, is encrypted."""
+    logs = (queues.get(prefix + name) for name in (*APPLICATION_LOGS, FLOWS_QUEUE))
+    return any(log.config.get("encrypted") for log in logs if log is not None)
 
 
 def _is_own(prefix: str, queue: str, queues: QueuesByName) -> bool:

@@ -235,7 +235,7 @@ class JobHandler(SupervisedHandler):
         keeps_result = ending.details is not None or self._tasks.keeps_result(call)
         if not keeps_result:
             return None
-        outcome = _outcome(call, message)
+        outcome = self._outcome(call, message)
         details = ending.details or b""
         if ending.failure is None:
             record = details
@@ -371,14 +371,24 @@ class JobHandler(SupervisedHandler):
     ) -> None:
         if not self._tasks.keeps_result(attempt.call):
             return
-        outcome = _outcome(attempt.call, settlement.message)
+        outcome = self._outcome(attempt.call, settlement.message)
         if settlement.is_rejected:
             outcome = outcome.failed("rejected", "the application has rejected its message", "")
             report.details = outcome.encode()
         else:
             returns = ANY if attempt.task is None else attempt.task.returns
-            outcome.is_encrypted = self._is_encrypted(attempt.call, settlement.message)
             report.details = outcome.encode_with(attempt.value, returns)
+
+    def _outcome(self, call: Call, message: BaseMessage) -> JobOutcome:
+        return JobOutcome(
+            task=call.task,
+            id=str(JobId.of(call, message)),
+            call_id=call.id,
+            sent_at=message.timestamp,
+            queue_id=message.source.target.queue_id,
+            delivery_count=message.delivery_count,
+            is_encrypted=self._is_encrypted(call, message) if self._key_names else None,
+        )
 
 
 def _call_task(task: TaskDefinition, call: Call) -> object:
@@ -387,14 +397,3 @@ def _call_task(task: TaskDefinition, call: Call) -> object:
     if seconds is None:
         return function()
     return call_with_soft_limit(function, seconds, name=task.name, is_async=task.is_async)
-
-
-def _outcome(call: Call, message: BaseMessage) -> JobOutcome:
-    return JobOutcome(
-        task=call.task,
-        id=str(JobId.of(call, message)),
-        call_id=call.id,
-        sent_at=message.timestamp,
-        queue_id=message.source.target.queue_id,
-        delivery_count=message.delivery_count,
-    )

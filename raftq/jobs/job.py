@@ -50,6 +50,9 @@ class JobTracker(Protocol):
 class JobBackend(Protocol):
     """Enqueues and finds jobs. Its coroutines, and those of its trackers, go through `run` or `run_async`."""
 
+    has_keys: bool
+    """Whether it has any encryption key. Otherwise it cannot have read an encrypted task's result."""
+
     def run(self, work: Coroutine[Any, Any, Result]) -> Result: ...
     async def run_async(self, work: Coroutine[Any, Any, Result]) -> Result: ...
     async def send(self, outgoing: OutgoingCall) -> JobTracker: ...
@@ -71,6 +74,10 @@ class JobBackend(Protocol):
 
     def options_of(self, queue_name: str) -> Mapping[str, Any] | None:
         """Return a queue's options, or None if only the settings can tell."""
+        ...
+
+    def may_be_encrypted(self, queue_name: str) -> bool:
+        """Return whether the error about a call to this queue must hide its values. In doubt, it must."""
         ...
 
     async def read_options(self, queue_names: Sequence[str]) -> list[Mapping[str, Any] | None]:
@@ -225,6 +232,8 @@ class Job(Generic[Result_co]):
             warn_if_waiting_in_task(self.task, seconds)
 
     def _value(self, ending: FinishedJob) -> Result_co:
+        if ending.outcome is not None and self._backend.has_keys:
+            ending = ending._replace(outcome=ending.outcome.presumed_encrypted())
         # A flow's value is that of its last task.
         returned_by = ending.outcome.returned_by if ending.outcome is not None else None
         task = self._tasks.get(returned_by or self.task)

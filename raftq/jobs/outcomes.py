@@ -37,6 +37,7 @@ from raftq.worker.logs import describe, escape, log
 
 _UNSTORABLE: Final = "unstorable_result"
 _UNREADABLE: Final = "unreadable_result"
+_HIDDEN_ERROR: Final = "the worker's log says why (the task may be encrypted)"
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 _TEXT_LENGTH_MAX: Final = 16_000
 
@@ -63,8 +64,11 @@ class JobOutcome(msgspec.Struct, kw_only=True):
     """For a typed value, a description of the annotation that it was written with, or only its digest."""
     returned_by: str | None = None
     """In the record of a flow (workflow), the task of its last call."""
-    is_encrypted: bool = False
-    """Whether the task's queue is encrypted, so that no error may quote its value."""
+    is_encrypted: bool | None = None
+    """Whether the task's queue is encrypted, so that no error may quote its value.
+
+    It is None if the worker has no key, or is of release 0.8.0 or earlier.
+    """
 
     def encode(self) -> bytes:
         """Return the record as JSON. Unlike msgspec, `json` keeps NaN and huge integers."""
@@ -76,9 +80,16 @@ class JobOutcome(msgspec.Struct, kw_only=True):
             del fields["shape"]
         if self.returned_by is None:
             del fields["returned_by"]
-        if not self.is_encrypted:
+        if self.is_encrypted is None:
             del fields["is_encrypted"]
         return fields
+
+    def presumed_encrypted(self) -> "JobOutcome":
+        """Return the record as a reader with a key must treat it. One that does not say may hold a secret."""
+        if self.is_encrypted is not None:
+            return self
+        error = _HIDDEN_ERROR if self.reason == _UNSTORABLE else self.error
+        return msgspec.structs.replace(self, is_encrypted=True, error=error)
 
     def encode_with(self, value: object, returns: TypeHint) -> bytes:
         """Return the record with the task's return value, or with an error if the value cannot be stored."""

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from raftq.calls.progress import Progress
 from raftq.calls.value_limits import NestedTooDeeply, check_values
-from raftq.client.options import shown
 from raftq.errors import InvalidArgument, MessageTooLarge
 from raftq.limits import KIB
 from raftq.worker.control import JobControl, Report
@@ -92,7 +91,8 @@ def _amount(value: Any, name: str) -> float:
         number = int(value) if isinstance(value, Integral) else float(value)
         if 0 <= number < _AMOUNT_LIMIT:
             return number
-    raise InvalidArgument(f"{name} is a number from 0 to 2**63, not {shown(value)}")
+    # The error is stored in the clear, so it must not quote what may be an encrypted task's data.
+    raise InvalidArgument(f"{name} is a number from 0 to 2**63, not this {type(value).__name__}")
 
 
 def _checked_cursor(cursor: Any) -> Any:

@@ -3,6 +3,7 @@
 import secrets
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial, update_wrapper
 from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar
 from uuid import UUID
@@ -130,10 +131,7 @@ class Task(Generic[Arguments, Result]):
             check_priority(priority)
             overrides = overrides._replace(priority=priority)
         if key is not None:
-            # Of a text that is too long, no more is encoded than shows that.
-            key = key[: MAX_KEY_BYTES + 1] if isinstance(key, str) else key
-            overrides = overrides._replace(key=key_bytes(key, "key"))
-            checked_key(overrides.key)
+            overrides = overrides._replace(key=_given_key(key))
         if queue is not None:
             self._tasks.check_declared(queue)
             # The registry creates each queue to suit the tasks and keys that it is told about.
@@ -156,6 +154,8 @@ class Task(Generic[Arguments, Result]):
 
     def _may_be_encrypted(self) -> bool:
         queue_name = self._overrides.queue or self._definition.queue_name
+        with suppress(InvalidArgument):  # The application may have no URL.
+            return self._backend().may_be_encrypted(queue_name)
         return self._tasks.settings.may_be_encrypted(queue_name)
 
     def _encode(
@@ -230,6 +230,23 @@ class AsyncTask(Task[Arguments, Result]):
     ) -> Result:
         result: Result = await self._definition.function(*args, **kwargs)
         return result
+
+
+def _given_key(key: object) -> bytes | None:
+    """Encode the key of `using`. A later `using` may choose an encrypted queue, so no error quotes it.
+
+    Raises: InvalidArgument.
+    """
+    # Of a text that is too long, no more is encoded than shows that.
+    key = key[: MAX_KEY_BYTES + 1] if isinstance(key, str) else key
+    try:
+        encoded = key_bytes(key, "key")
+    except InvalidArgument:
+        pass  # The error below must not have this one as its context.
+    else:
+        checked_key(encoded)
+        return encoded
+    raise InvalidArgument(f"key must be Unicode text, not this {type(key).__name__}")
 
 
 def _check_limits(call: Call) -> None:

@@ -371,6 +371,7 @@ class RecordingBackend:
         self._flows = self.recorded._flows  # noqa: SLF001
         self._settings = settings
         self._tasks = tasks
+        self.has_keys = False  # Its results are not encrypted.
         self._originals: dict[tuple[str, str], _RecordedJob] = {}
         """By queue and dedup id."""
         self._unique_jobs: dict[object, deque[tuple[UniqueCallProperties, _RecordedJob]]] = (
@@ -404,6 +405,9 @@ class RecordingBackend:
 
     def options_of(self, queue_name: str) -> Mapping[str, Any]:
         return self._tasks.new_queue(self._settings, queue_name)
+
+    def may_be_encrypted(self, queue_name: str) -> bool:
+        return self._settings.may_be_encrypted(queue_name)
 
     async def read_options(self, queue_names: Sequence[str]) -> list[Mapping[str, Any] | None]:
         return [None] * len(queue_names)

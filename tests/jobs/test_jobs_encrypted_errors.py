@@ -25,6 +25,7 @@ from typing_extensions import TypedDict
 from raftq.embedded import Node
 from raftq.errors import InvalidArgument
 from raftq.jobs import JobFailed, Jobs, current
+from raftq.jobs.outcomes import JobOutcome
 
 cluster, prefix, create = world.cluster, world.prefix, world.create
 
@@ -227,6 +228,73 @@ def test_a_template_s_error_quotes_no_value(create, prefix, option, template):
         assert bool(MARK.search(chain_of(refusal.value))) == is_quoted
 
 
+def test_an_invalid_key_or_report_is_not_quoted(create, prefix):
+    jobs = create(encryption_keys={prefix + "cards": bytes(32)})
+    task = jobs.task(name="report", queue="cards", delivery_limit=1)(
+        lambda done, of: current().report(done, of)
+    )
+    with pytest.raises(InvalidArgument, match="not this list") as refusal:
+        task.using(key=["m5ec2e7"])
+    assert not MARK.search(chain_of(refusal.value))
+    sent = [task.enqueue("m5ec2e7", None), task.enqueue(1, -7391735)]
+    jobs.worker(burst=True).run()
+    for job in sent:
+        assert "is a number from 0" in job.status().error
+        assert not MARK.search(job.status().error)
+
+
+def test_a_sender_with_the_key_for_any_queue_hides_only_encrypted_values(create):
+    options = {"cards": {"encrypted": True}, "mail": {}}
+    creator, sender = create(queues=options), create(encryption_keys={"*": bytes(32)})
+    creator.configure(encryption_keys={"*": bytes(32)})
+    for queue, is_quoted in ("cards", False), ("mail", True):
+        creator.task(name=queue, queue=queue)(lambda card: None).enqueue(1)
+        task = sender.task(name=queue, queue=queue, key=lambda card: {}[card])(lambda card: None)
+        with pytest.raises(InvalidArgument, match="key") as refusal:
+            task.enqueue("m5ec2e7")
+        assert bool(MARK.search(chain_of(refusal.value))) == is_quoted
+
+
+@pytest.fixture(params=["this release", "0.8.0"])
+def record_format(request, monkeypatch):
+    """Make workers store results as this release does, or without the field that 0.8.0 lacks."""
+    fields = JobOutcome.fields
+
+    def old_fields(outcome):
+        return {name: value for name, value in fields(outcome).items() if name != "is_encrypted"}
+
+    if request.param == "0.8.0":
+        monkeypatch.setattr(JobOutcome, "fields", old_fields)
+
+
+def test_a_plain_task_s_result_is_quoted_although_the_log_is_encrypted(create, prefix):
+    def version(kind):
+        jobs = create(encryption_keys={prefix + "cards": bytes(32)})
+
+        @jobs.task(name="give", queue="mail", keep_result=True)
+        def give() -> kind:
+            return kind.m5ec2e7
+
+        return jobs, give
+
+    old, give = version(enum.Enum("Kind", ["m5ec2e7"]))
+    job = give.enqueue()
+    old.worker(burst=True).run()
+    new, _ = version(enum.Enum("Kind", ["OTHER"]))
+    with pytest.raises(JobFailed, match="no member m5ec2e7"):
+        new.get(job.id).result(60)
+
+
+def test_an_encrypted_result_that_is_too_large_says_so(create, prefix):
+    keys = {prefix + "cards": bytes(32)}
+    jobs = create(encryption_keys=keys, results_options={"max_message_bytes": 2_000})
+    job = jobs.task(name="give", queue="cards", keep_result=True)(lambda: "x" * 3_000).enqueue()
+    jobs.worker(burst=True).run()
+    with pytest.raises(JobFailed, match="MessageTooLarge"):
+        job.result(60)
+
+
+@pytest.mark.usefixtures("record_format")
 def test_a_plain_step_s_error_does_not_quote_the_encrypted_result_before_it(create, prefix):
     old_kind = enum.Enum("Kind", ["m5ec2e7"])
 

@@ -92,14 +92,56 @@ def flow_of(process, task, *args):
 
 @pytest.mark.parametrize("has_plain_results", [False, True])
 def test_a_process_without_the_key_cannot_make_the_plans_plain(shop, has_plain_results):
-    keyless, web = shop.process(), shop.process(user="web")
-    shop.process(keys=KEYS).charge.enqueue(ARGUMENT)
+    keyless, web, full = shop.process(), shop.process(user="web"), shop.process(keys=KEYS)
+    full.charge.enqueue(ARGUMENT)
     if has_plain_results:
         keyless.count.enqueue()
+    with pytest.raises(AccessDenied, match="give the client its key"):
+        flow_of(keyless, keyless.mail)
+    with pytest.raises(AccessDenied, match="with --encrypted if any queue"):
+        flow_of(web, web.charge, ARGUMENT)
+    flow_of(full, full.mail)
     for process, task in (keyless, keyless.mail), (web, web.charge):
         with pytest.raises(AccessDenied, match="give the client its key"):
             flow_of(process, task, ARGUMENT)
     assert shop.encryption() == {"flows": True, "journal": True, "results": not has_plain_results}
+    assert not shop.has_on_disk(ARGUMENT)
+
+
+def test_a_flow_that_is_refused_for_lack_of_the_key_leaves_plain_tasks_working(shop):
+    shop.process(keys=KEYS).charge.enqueue(ARGUMENT)
+    keyless = shop.process()
+    with pytest.raises(AccessDenied, match="give the client its key"):
+        flow_of(keyless, keyless.mail)
+    assert shop.encryption() == {}
+    counted = keyless.count.enqueue()
+    keyless.jobs.worker("mail", burst=True).run()
+    assert counted.result(60) == 7
+
+
+def test_a_plain_task_is_sent_although_another_process_wins_the_race_for_the_log(shop, monkeypatch):
+    async def while_another_creates_it(client, *, prefix, log, **_):
+        await client.create_queue(prefix + log, index_keys=True)
+        return False
+
+    monkeypatch.setattr("raftq.jobs.core.queues.must_encrypt", while_another_creates_it)
+    full = shop.process(keys=KEYS, keeps_receipts=True)
+    counted = full.count.enqueue()
+    with pytest.raises(InvalidArgument, match=r"raftq-results'.* without encryption"):
+        full.charge.enqueue(ARGUMENT)
+    full.jobs.worker("mail", burst=True).run()
+    assert counted.result(60) == 7
+
+
+@pytest.mark.parametrize(
+    "settings", [{"encryption_keys": KEYS}, {"queues": {"cards": {"encrypted": True}}}]
+)
+def test_a_sender_that_declares_the_encryption_stores_no_plain_plan(shop, settings):
+    shop.begin_plain()
+    web = shop.process(user="web")
+    web.jobs.configure(**settings)
+    with pytest.raises(InvalidArgument, match="without encryption"):
+        flow_of(web, web.charge, ARGUMENT)
     assert not shop.has_on_disk(ARGUMENT)
 
 

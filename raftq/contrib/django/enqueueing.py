@@ -47,7 +47,7 @@ class OutgoingTask:
         try:
             self.key, dedup_id = hiding_values(
                 fill_templates,
-                is_encrypted=lambda: cluster.queues.settings.may_be_encrypted(task.queue_name),
+                is_encrypted=lambda: cluster.queues.may_be_encrypted(task.queue_name),
             )
         except InvalidArgument as error:
             raise InvalidTask(f"{task.module_path}: {error}") from error

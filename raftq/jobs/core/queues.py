@@ -28,7 +28,7 @@ from raftq.client.producing.receipts import Receipt
 from raftq.client.queue_lookup import once_created
 from raftq.client.results import QueueSummary
 from raftq.client.single_flight import SingleFlight
-from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
+from raftq.errors import InvalidArgument, MessageTooLarge, QueueExists, QueueNotFound, RaftqError
 from raftq.jobs.core.settings import Settings
 from raftq.limits import DEFAULT_MESSAGE_BYTES, DELAY_MICROS_MAX
 from raftq.queue_options import KEY_OPTIONS
@@ -202,6 +202,13 @@ class TaskQueues:
         """Return the cached queue. Any thread may call this, `is_stale` and `forget`."""
         return self._queues.get(queue_name)
 
+    def may_be_encrypted(self, queue_name: str) -> bool:
+        """Return whether the cached queue is encrypted. Without one, guess from the settings."""
+        known = self.known(queue_name)
+        if known is None:
+            return self.settings.may_be_encrypted(queue_name)
+        return bool(known.config.get("encrypted"))
+
     def is_stale(self, queue_name: str) -> bool:
         return time.monotonic() - self._read_at.get(queue_name, -math.inf) >= REFRESH_SECONDS
 
@@ -327,12 +334,19 @@ class NewLog(Protocol):
 async def provide_log(
     client: QueueClient[Any], prefix: str, log: str, new_log: NewLog, sources: Collection[str] = ()
 ) -> QueueSummary:
-    """Like `provide_queue`, for an auxiliary log or the queue of flows. `sources` is as for `must_encrypt`."""
+    """Like `provide_queue`, for an auxiliary log or the queue of flows. `sources` is as for `must_encrypt`.
+
+    The log may be plain although it should be encrypted, so the caller checks that before it writes.
+    """
     if found := await _find_queue(client, prefix + log, awaits_deletion=True):
         return found
     is_needed = await must_encrypt(client, prefix=prefix, log=log, sources=sources)
     options = new_log(has_encrypted_sibling=is_needed)
-    return await _create_queue(client, prefix + log, options, awaits_deletion=True)
+    try:
+        return await _create_queue(client, prefix + log, options, awaits_deletion=True)
+    except QueueExists:
+        # A process without the key has just created it, and it still serves plain tasks.
+        return await client.get_queue(prefix + log)
 
 
 async def _find_queue(

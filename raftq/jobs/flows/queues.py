@@ -7,6 +7,8 @@ Rules:
 
 1. Both store arguments and results, so `raftq.calls.log_encryption` decides whether a new one is encrypted.
 2. Nothing of a job in an encrypted queue goes to either of them if it is not encrypted.
+3. A sender without a key does not create the application's first encrypted log. Its flow is refused anyway, and
+   all later logs would be encrypted, which stops the plain tasks' processes that have no key.
 """
 
 import asyncio
@@ -21,8 +23,9 @@ from msgspec.structs import replace
 from raftq.calls.flows.plan import FLOW_TASK, FlowPlan, encode_plan
 from raftq.calls.format import Call
 from raftq.calls.job_logs import ApplicationInfo, lend_key
-from raftq.calls.log_encryption import must_encrypt
+from raftq.calls.log_encryption import has_encrypted_log, has_encrypted_sibling, must_encrypt
 from raftq.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG, create_command
+from raftq.calls.ownership import by_name
 from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
@@ -156,6 +159,7 @@ class FlowSender:
         if encrypted:
             application = application._replace(is_encrypted=True)
         sources = [application.prefix + name for name in self._tasks.declared_queues()]
+        await self._require_key_for_first_log(application, sources)
         with suppress(AccessDenied):  # A sender needs no right to the journal.
             journal = await provide_journal(self._client, application, sources)
             self._journal_id = journal.id
@@ -168,6 +172,27 @@ class FlowSender:
             if encrypted and not results.config.get("encrypted"):
                 self._results.forget()  # An operator may replace it.
                 raise unencrypted(results.name, application.prefix + encrypted[0])
+
+    async def _require_key_for_first_log(
+        self, application: ApplicationInfo, sources: Collection[str]
+    ) -> None:
+        """Refuse a sender without a key that would create the first encrypted log (rule 3). Raises: AccessDenied."""
+        prefix = application.prefix
+        key_names = self._queues.settings.key_names()
+        has_key = any(name == "*" or name.startswith(prefix) for name in key_names)
+        if has_key or self._queues.known(FLOWS_QUEUE) is not None:
+            return
+        queues = by_name(await self._client.list_queues())
+        flows = prefix + FLOWS_QUEUE
+        if flows in queues or has_encrypted_log(queues, prefix):
+            return
+        if application.is_encrypted or has_encrypted_sibling(
+            queues.values(), prefix=prefix, log=FLOWS_QUEUE, sources=sources
+        ):
+            raise AccessDenied(
+                f"the application has an encrypted queue, so {flows!r} must be encrypted too, also "
+                f"for flows of plain tasks: give the client its key, encryption_keys={{{flows!r}: ...}}"
+            )
 
 
 def _new_journal(*, has_encrypted_sibling: bool) -> dict[str, Any]:
@@ -216,10 +241,13 @@ async def _provide(
         return await provide_log(client, prefix, name, options, sources)
     except AccessDenied as error:
         is_needed = await must_encrypt(client, prefix=prefix, log=name, sources=sources)
-        command = create_command(prefix, name, is_encrypted=is_needed or application.is_encrypted)
+        is_encrypted = is_needed or application.is_encrypted
+        command = create_command(prefix, name, is_encrypted=is_encrypted)
+        # This user may be unable to see the encrypted queue.
+        caution = "" if is_encrypted else ", with --encrypted if any queue of the application is"
         raise AccessDenied(
             f"this user may not use or create {queue!r}; an administrator can grant that, and run "
-            f"`{command}`"
+            f"`{command}`{caution}"
         ) from error
 
 
