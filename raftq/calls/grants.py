@@ -60,3 +60,7 @@ class CheckedGrants:
         unchecked = [grant for grant in needed if grant not in self._found]
         await require_grants(self._client, self._action, unchecked)
         self._found.update(unchecked)
+
+    def forget(self) -> None:
+        """Check again next time. Call it after a node's refusal, because a grant may have been revoked."""
+        self._found.clear()

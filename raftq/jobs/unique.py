@@ -128,6 +128,9 @@ class UniqueSender:
         """Send a call, or return the receipt of the waiting job that absorbs it. Raises: RaftqError."""
         try:
             return await self._send(outgoing)
+        except AccessDenied:
+            self._grants.forget()
+            raise
         except QueueNotFound as error:  # The second try creates the log again.
             self._results.forget()
             may_be_stored = error.outcome == "unknown"
@@ -185,6 +188,8 @@ class UniqueSender:
             self._results.forget()
         except RaftqError as error:
             results = dict.fromkeys(range(len(calls)), error) | results
+        if any(isinstance(each, AccessDenied) for each in results.values()):
+            self._grants.forget()
         remaining: dict[int, Callable[[], Awaitable[SentCall]]] = {}
         for position, call in enumerate(calls):
             result = results.get(position)

@@ -337,3 +337,17 @@ def test_a_members_error_is_read_with_the_readers_grants(site, grant):
     _, output = run_as(site, "reader", "job", "show", job.id)
     assert output.count("division by zero") == (0 if grant is None else 2), output
     assert site.refusals() == []
+
+
+def test_a_sender_whose_grant_is_revoked_adds_no_more_tokens(site):
+    sender = site.app_of("sender")
+    site.grant("sender", "manage send receive", "default", "raftq-results")
+    once = sender.jobs.task(name="once", unique="{number}")(lambda number: None)
+    once.enqueue(0)
+    site.admin.revoke(site.prefix + "sender", ["send"], queues=site.prefix + "default")
+    with pytest.raises(AccessDenied):
+        once.enqueue(1)
+    before = stored(site)
+    with pytest.raises(AccessDenied):
+        once.enqueue(2)
+    assert stored(site) == before
