@@ -36,9 +36,16 @@ _NAMED_MEMBER: Final = re.compile(r" \(([^\s()]{1,200})\): [a-z ]{0,40}(?=; |\Z)
 
 
 class MemberErrors:
-    """Reads the errors of one application's jobs. An error that cannot be read is left out."""
+    """Reads the errors of one application's jobs. An error that cannot be read is left out.
 
-    def __init__(self, client: BaseClient[Any], application: ApplicationInfo) -> None:
+    With `is_passed_on`, the errors go to the application. The reader's grant on a queue then shows nothing about
+    the application's, so a job that cannot be compared counts only in a declared or labeled queue.
+    """
+
+    def __init__(
+        self, client: BaseClient[Any], application: ApplicationInfo, *, is_passed_on: bool = False
+    ) -> None:
+        self._is_passed_on = is_passed_on
         self._client = client
         self._application = application
         self._owners = OwnerLookup(client)
@@ -82,6 +89,10 @@ class MemberErrors:
             application.prefix, queue
         )
 
+    def _is_surely_own(self, queue: str) -> bool:
+        application = self._application
+        return application.declares(queue) or self._owners.is_labeled(application.prefix, queue)
+
     async def _status_of(self, job: JobId, user: User) -> MessageStatus:
         """Return the status at the job's position, unless that is seen to be another job's."""
         if user.may("receive", job.queue):
@@ -90,7 +101,9 @@ class MemberErrors:
                 return MessageStatus("unknown")
             detail = await messages.detail_at(job.partition, job.offset)
             return MessageStatus("unknown", detail.reason, detail.error, detail.delivery_count)
-        if user.may("send", job.queue):
+        if user.may("send", job.queue) and (
+            self._is_surely_own(job.queue) or not self._is_passed_on
+        ):
             [status] = await self._client.message_status(job.queue, [(job.partition, job.offset)])
             return status
         return MessageStatus("unknown")
@@ -103,7 +116,7 @@ class MemberErrors:
         except AccessDenied:  # The reader lacks the queue's key.
             held = None
         if held is None:
-            return self._application.declares(queue) or self._owners.is_labeled(queue)
+            return self._is_surely_own(queue)
         call = call_in(held.message.body)
         return call is not None and call.flow is not None and call_id(call, held.message) == token
 

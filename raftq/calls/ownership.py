@@ -12,6 +12,7 @@ Rules:
 3. The labels of other queues count for nothing. A tenant could otherwise take a queue by labeling its own.
 """
 
+import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
@@ -25,6 +26,7 @@ from raftq.reserved_names import APPLICATION_LABEL
 _FIXED_NAMES: Final = (*APPLICATION_LOGS, FLOWS_QUEUE)
 _PREFIX_LENGTH_MAX: Final = 80
 """No name in the cluster is longer, but one in a record can be."""
+_REUSE_SECONDS: Final = 10.0
 
 QueuesByName = Mapping[str, QueueSummary]
 
@@ -62,25 +64,32 @@ def belongs_to(prefix: str, queue: str, queues: QueuesByName) -> bool:
 
 
 class OwnerLookup:
-    """Fetches and caches what `belongs_to` needs to know. Its methods raise `RaftqError`."""
+    """Fetches what `belongs_to` needs to know, and reuses it for some seconds. Its methods raise `RaftqError`."""
 
     def __init__(self, client: BaseClient[Any]) -> None:
         self._client = client
         self._queues: dict[str, QueueSummary] = {}
         self._has_listed = False
+        self._emptied_at = time.monotonic()
 
     async def belongs_to(self, prefix: str, queue: str) -> bool:
         """Apply `belongs_to`. It needs any permission on the queue, and lists all only if that has no label."""
         if not queue.startswith(prefix):
             return False
+        if time.monotonic() - self._emptied_at >= _REUSE_SECONDS:
+            self._queues, self._has_listed, self._emptied_at = {}, False, time.monotonic()
         if queue not in self._queues:
             with suppress(QueueNotFound, InvalidQueueName):
                 self._queues[queue] = await self._client.get_queue(queue)
-        if not self.is_labeled(queue) and not self._has_listed:
-            self._queues.update(by_name(await self._client.list_queues()))
+        if self._label_of(queue) is None and not self._has_listed:
+            listed = await self._client.list_queues()
+            self._queues.update(by_name(listed))
             self._has_listed = True
         return belongs_to(prefix, queue, self._queues)
 
-    def is_labeled(self, queue: str) -> bool:
-        """Return whether `belongs_to` has gone by a label. Otherwise the queue may be a stranger's without logs."""
-        return queue in self._queues and labeled_prefix(self._queues[queue]) is not None
+    def is_labeled(self, prefix: str, queue: str) -> bool:
+        """Return whether `belongs_to` has found this prefix in the queue's label."""
+        return self._label_of(queue) == prefix
+
+    def _label_of(self, queue: str) -> str | None:
+        return labeled_prefix(self._queues[queue]) if queue in self._queues else None

@@ -15,6 +15,7 @@ from typer.testing import CliRunner
 from raftq.calls.ids import JobId
 from raftq.calls.ownership import belongs_to, by_name, owner_of
 from raftq.cli.main import app
+from raftq.client.client import BaseClient
 from raftq.client.results import QueueSummary
 from raftq.errors import JobNotFound
 from raftq.jobs import Jobs
@@ -236,3 +237,55 @@ def test_a_plain_on_failure_gets_no_error_of_an_encrypted_job(cluster, prefix):
         with working(jobs):
             assert "photo 0 is broken" in failure_of(job).error
             assert until(lambda: album.failures)[0].error.endswith("rejected")
+
+
+def test_a_flow_in_a_queue_that_another_prefix_has_labeled_is_retried_and_aborted(
+    cluster, client, prefix
+):
+    queue = prefix + "default"
+    client.create_queue(queue, labels={"raftq-jobs": ""}, dedup_window="1d")
+
+    def command(*words):
+        return CliRunner().invoke(app, [*words, "--url", cluster.url]).output
+
+    with closing(Jobs(cluster.url, queue_prefix=prefix)) as jobs:
+        album = jobs_album.Album(jobs)
+        album.broken.add(0)
+        job = album.start(1)
+        with working(jobs):
+            failure_of(job)
+            until(lambda: album.failures)
+        command("job", "retry", job.id)
+        assert client.describe_queue(queue).ready == 1
+        command("job", "abort", job.id)
+        assert client.describe_queue(queue).depth == 0
+
+
+def test_a_flow_with_the_token_of_anothers_does_not_get_its_members(site):
+    flow = site.forge_flow(SENT)
+    true_flow = site.queue.replace("default", "raftq-flows:0:0:") + JobId.parse(flow).token
+    member = json.loads(site.call) | {"flow": {"id": true_flow, "step": 0}}
+    site.receipt = site.client.send(site.queue, json.dumps(member).encode())
+    sent = SENT | {"jobs": {"batches": [None], "rows": [[0, 0, 1, 0]]}}
+    key = JobId.parse(flow).token.encode()
+    site.client.send(site.shop + "raftq-journal", json.dumps(sent).encode(), key=key)
+    site.command("job", "abort", flow)
+    assert site.state() == "ready"
+
+
+def test_a_reader_without_tasks_does_not_list_the_queues_for_each_job(
+    cluster, client, prefix, monkeypatch
+):
+    site = Neighbours(cluster, client, prefix, prefix, is_labeled=False)
+    listings = []
+    list_queues = BaseClient.list_queues
+
+    async def counted(self, **options):
+        listings.append(self)
+        return await list_queues(self, **options)
+
+    monkeypatch.setattr(BaseClient, "list_queues", counted)
+    monkeypatch.setattr("raftq.calls.ownership._REUSE_SECONDS", 3_600)
+    with closing(Jobs(cluster.url, queue_prefix=prefix)) as jobs:
+        assert [jobs.get(site.job_id).status().state for _ in range(3)] == ["ready"] * 3
+    assert len(listings) == 1

@@ -3,11 +3,13 @@
 The plan names a member's queue and the journal its position, and the application can write anything in both.
 
 Rules:
-1. A member in another application's queue has the status "unknown", so nothing shows or changes that job.
-2. Before a member is cancelled, aborted or redriven, the job at its position must be seen to have the planned
-   id and to name the flow. A user who may not read the queue relies on rule 1.
-3. A queue without a label may be that of an application that has no logs yet. Unless the reader's own code
-   declares it, its statuses pass the check of rule 2 as well.
+1. Before a member is cancelled, aborted or redriven, the job at its position must be seen to have the planned
+   id and to name the flow. Only those who may send to its queue can make it do so.
+2. Unless a queue has the application's label, or the reader's own code declares it, its statuses pass the same
+   check. A member that fails it has the status "unknown", so nothing shows or changes that job.
+3. If the job cannot be read, the member counts only in a queue that belongs to the application.
+4. Every unlabeled queue seems to belong to the empty prefix. A reader who lacks the key of such a queue is
+   refused, because the job may as well be a true member as a stranger's.
 """
 
 from collections import defaultdict
@@ -32,6 +34,7 @@ from raftq.client.results import MessageStatus
 from raftq.client.stored import StoredBodies
 from raftq.errors import AccessDenied, InvalidQueueName, QueueNotFound
 from raftq.limits import MAX_PARTITIONS
+from raftq.reserved_names import APPLICATION_LABEL
 
 _SEND_SECONDS: Final = 120.0
 """Calls are looked for within this time of their intent. It allows for a slow send, and for the nodes' clocks."""
@@ -95,7 +98,7 @@ async def statuses_of(
     statuses: dict[int, MessageStatus] = {}
     for queue, claimed in by_queue(members).items():
         statuses |= dict.fromkeys((member.number for member in claimed), UNKNOWN)
-        if not await is_own_queue(journal, queue):
+        if not await is_own_queue(journal, queue) and not await _may_change(journal, queue):
             continue
         own = [member for member in claimed if _is_position(member.receipt)]
         with suppress(QueueNotFound, InvalidQueueName):
@@ -103,19 +106,25 @@ async def statuses_of(
             by_number = dict(zip((member.number for member in own), found, strict=True))
             if not _is_surely_own(journal, queue):
                 known = [member for member in own if by_number[member.number] != UNKNOWN]
-                own = await confirmed(journal, known)
+                own = await confirmed(journal, known, for_change=False)
             statuses |= {member.number: by_number[member.number] for member in own}
     return statuses
 
 
+async def _may_change(journal: FlowJournal, queue: str) -> bool:
+    user = await current_user(journal.client)  # A refused request would fill the audit trail.
+    return user.may("send", queue) and user.may("receive", queue)
+
+
 async def is_own_queue(journal: FlowJournal, queue: str) -> bool:
-    """Return whether the flow's records may name this queue (rule 1). Raises: RaftqError."""
+    """Return whether the flow's records may name this queue (rule 3). Raises: RaftqError."""
     application = journal.application
     return application.declares(queue) or await journal.owners.belongs_to(application.prefix, queue)
 
 
 def _is_surely_own(journal: FlowJournal, queue: str) -> bool:
-    return journal.application.declares(queue) or journal.owners.is_labeled(queue)
+    application = journal.application
+    return application.declares(queue) or journal.owners.is_labeled(application.prefix, queue)
 
 
 def _is_position(receipt: Receipt) -> bool:
@@ -123,36 +132,53 @@ def _is_position(receipt: Receipt) -> bool:
 
 
 def is_sent_by(flow: JobId, call: Call) -> bool:
-    """Return whether a stored call names this flow. Only those who may send to its queue can make it do so."""
-    # A flow that has returned from a dead-letter queue has another position, and the same token.
-    return call.flow is not None and call.flow["id"].split(":", 3)[-1] == flow.token
+    """Return whether a stored call names this flow. The queue counts too, as any flow can take any token."""
+    # A flow that has returned from a dead-letter queue has another position.
+    match call.flow and call.flow["id"].split(":", 3):
+        case [queue, _, _, token]:
+            return (queue, token) == (flow.queue, flow.token)
+    return False
 
 
-async def confirmed(journal: FlowJournal, members: Sequence[FlowMember]) -> list[FlowMember]:
-    """Leave out the members whose positions hold other jobs (rule 2). Raises: RaftqError.
+async def confirmed(
+    journal: FlowJournal, members: Sequence[FlowMember], *, for_change: bool = True
+) -> list[FlowMember]:
+    """Leave out the members whose positions hold other jobs (rules 1, 3 and 4). Raises: RaftqError.
 
     Pass only those with a known status. An empty position could get another job before it is used.
     """
     if not members:
         return []
     user = await current_user(journal.client)
-    strangers: set[int] = set()
+    is_member: dict[int, bool] = {}
     for queue, claimed in by_queue(members).items():
-        if not user.may("receive", queue):
-            continue
+        counts_unread = await is_own_queue(journal, queue)
         try:
-            strangers |= await _strangers_among(journal, queue, claimed)
+            if user.may("receive", queue):
+                is_member |= await _compare(journal, queue, claimed)
         except QueueNotFound:
-            continue
-        except AccessDenied:  # The user lacks the queue's key, so its jobs are encrypted.
-            if not _is_surely_own(journal, queue) and not journal.log.config.get("encrypted"):
-                strangers.update(member.number for member in claimed)
-    return [member for member in members if member.number not in strangers]
+            pass
+        except AccessDenied as error:  # The user lacks the queue's key.
+            if counts_unread and not _is_surely_own(journal, queue):
+                # The flows of encrypted jobs have an encrypted journal.
+                counts_unread = bool(journal.log.config.get("encrypted"))
+                if counts_unread and for_change and not journal.application.prefix:
+                    raise _cannot_compare(queue) from error
+        for member in claimed:
+            is_member.setdefault(member.number, counts_unread)
+    return [member for member in members if is_member[member.number]]
 
 
-async def _strangers_among(journal: FlowJournal, queue: str, members: list[FlowMember]) -> set[int]:
-    """Return the numbers of the members that the queue's messages contradict. Each batch is read once."""
-    strangers = set()
+def _cannot_compare(queue: str) -> AccessDenied:
+    return AccessDenied(
+        f"the flow names jobs in the encrypted queue {queue!r}, which may be another application's; "
+        f"give its key, or label it with {APPLICATION_LABEL}="
+    )
+
+
+async def _compare(journal: FlowJournal, queue: str, members: list[FlowMember]) -> dict[int, bool]:
+    """Return for each member whose message is still stored whether that is its job. Each batch is read once."""
+    is_member = {}
     partitions: dict[int, StoredBodies] = {}
     messages = None
     for member in sorted(members, key=lambda each: each.place):
@@ -167,9 +193,10 @@ async def _strangers_among(journal: FlowJournal, queue: str, members: list[FlowM
                 continue
             body = letter.message.body
         call = call_in(body)
-        if call is None or call.id != member.id.token or not is_sent_by(journal.flow, call):
-            strangers.add(member.number)
-    return strangers
+        is_member[member.number] = (
+            call is not None and call.id == member.id.token and is_sent_by(journal.flow, call)
+        )
+    return is_member
 
 
 async def find_in_doubt(journal: FlowJournal, plan: FlowPlan) -> list[FlowMember]:
@@ -186,11 +213,9 @@ async def find_in_doubt(journal: FlowJournal, plan: FlowPlan) -> list[FlowMember
         if 0 <= number < len(plan.calls):
             planned = plan.calls[number]
             wanted[prefix + planned.queue][planned.abridged_call.id] = number
-    user = await journal.client.whoami()  # A refused request would fill the audit trail.
     receipts: dict[int, Receipt] = {}
     for queue, numbers in wanted.items():
-        may_change = user.may("send", queue) and user.may("receive", queue)
-        if may_change and await is_own_queue(journal, queue):
+        if await _may_change(journal, queue) and await is_own_queue(journal, queue):
             with suppress(AccessDenied, QueueNotFound, InvalidQueueName):
                 messages = await MessageWalker.open(journal.client, queue)
                 receipts |= await _search_queue(messages, numbers, intent)

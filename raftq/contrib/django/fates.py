@@ -28,10 +28,7 @@ _OUTAGE_SECONDS: Final = 5.0
 FORGOTTEN: Final = MessageStatus("unknown", reason="forgotten")
 """The task has ended long ago, in a queue that was neither deleted nor replaced since."""
 
-_OWNERS_SECONDS: Final = 10.0
-"""How long a lookup of the queues' applications is reused."""
-
-_owners: Final = WeakKeyDictionary[BackendQueues, tuple[OwnerLookup, float]]()
+_owners: Final = WeakKeyDictionary[BackendQueues, OwnerLookup]()
 _failed_at: Final = WeakKeyDictionary[BackendQueues, float]()
 
 
@@ -112,8 +109,5 @@ def status_at(
 
 def _is_own(cluster: BackendQueues, queue: str) -> bool:
     """Return whether the queue belongs to the backend's application. Raises: RaftqError."""
-    lookup, created_at = _owners.get(cluster, (None, 0.0))
-    if lookup is None or time.monotonic() - created_at >= _OWNERS_SECONDS:
-        lookup = OwnerLookup(cluster.thread.client)
-        _owners[cluster] = lookup, time.monotonic()
+    lookup = _owners.setdefault(cluster, OwnerLookup(cluster.thread.client))
     return cluster.thread.run(lookup.belongs_to(cluster.queues.settings.queue_prefix, queue))
