@@ -76,6 +76,10 @@ SECTIONS: dict[str, dict[str, int | str]] = {
         "`reorder_window`": _time(limits.REORDER_MICROS_MAX),
         "retention": _time(limits.RETENTION_MICROS_MAX),
     },
+    "Tasks": {
+        "levels of lists and dicts in an argument or a result": limits.MAX_NESTING,
+        "levels of a stored value that the tools print; a deeper one is left out": limits.MAX_SHOWN_NESTING,
+    },
     "Clusters": {
         "nodes": limits.MAX_NODES,
         "characters in the name of a node": limits.MAX_NODE_NAME,
