@@ -12,7 +12,8 @@ Rules:
 3. The labels of other queues count for nothing. A tenant could otherwise take a queue by labeling its own.
 """
 
-import time
+import asyncio
+import math
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
@@ -70,14 +71,15 @@ class OwnerLookup:
         self._client = client
         self._queues: dict[str, QueueSummary] = {}
         self._has_listed = False
-        self._emptied_at = time.monotonic()
+        self._emptied_at = -math.inf
 
     async def belongs_to(self, prefix: str, queue: str) -> bool:
         """Apply `belongs_to`. It needs any permission on the queue, and lists all only if that has no label."""
         if not queue.startswith(prefix):
             return False
-        if time.monotonic() - self._emptied_at >= _REUSE_SECONDS:
-            self._queues, self._has_listed, self._emptied_at = {}, False, time.monotonic()
+        now = asyncio.get_running_loop().time()
+        if now - self._emptied_at >= _REUSE_SECONDS:
+            self._queues, self._has_listed, self._emptied_at = {}, False, now
         if queue not in self._queues:
             with suppress(QueueNotFound, InvalidQueueName):
                 self._queues[queue] = await self._client.get_queue(queue)
