@@ -28,6 +28,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
+from raftq.env.network import Address
 from raftq.errors import ClusterMismatch, ProtocolError
 from raftq.host.identity import Identity, Member, advanced, decode_relocation
 from raftq.host.roster import adoption
@@ -92,7 +93,10 @@ class Bootstrap:
     def warnings(self) -> list[str]:
         """Configuration problems that do not keep the node from serving."""
         if self.seeds:
-            return self._unlisted_members()
+            return [
+                *self.moved_seeds({seed.name for seed in self.seeds}),
+                *self._unlisted_members(),
+            ]
         members = self._members_to_list(self._configured)
         stored = _format_members({m.name: f"{m.host}:{m.port}" for m in members})
         configured = _format_members(self._configured)
@@ -113,13 +117,32 @@ class Bootstrap:
         implied = {name for first in listed for name in further_processes(first, hosts)}
         return [m for m in self.identity.members if m.name in listed or m.name not in implied]
 
+    def moved_seeds(self, names: Collection[str]) -> list[str]:
+        """Warn of each of these members that --seeds lists at another address than the stored one."""
+        warnings = []
+        for seed in self.seeds:
+            member = self.identity.member(seed.name) if seed.name in names else None
+            if member is None or (member.host.lower(), member.port) == (
+                seed.host.lower(),
+                seed.port,
+            ):
+                continue
+            given = str(Address(seed.host, seed.port))
+            warnings.append(
+                f"the member {member.name} has the peer address {Address(member.host, member.port)}, but node "
+                f"{self.identity.name!r} was given {given} for it, and with --seeds that moves no member; "
+                f"give the stored address, or start {member.name} once without --seeds, and with: "
+                f"--peer-advertise {shlex.quote(given)}"
+            )
+        return warnings
+
     def _unlisted_members(self) -> list[str]:
-        listed = {(seed.name, seed.host.lower(), seed.port) for seed in self.seeds}
+        listed = {seed.name for seed in self.seeds}
         return [
             f"the member {m.name}={m.host}:{m.port} is not in the --seeds of node "
             f"{self.identity.name!r}; add it there, or run: raftq cluster remove {shlex.quote(m.name)}"
-            for m in self._members_to_list({seed.name for seed in self.seeds})
-            if (m.name, m.host.lower(), m.port) not in listed
+            for m in self._members_to_list(listed)
+            if m.name not in listed
         ]
 
     def link_up(self, node: str) -> None:

@@ -59,10 +59,10 @@ def _replication_factor(compared: Comparison) -> Iterator[str]:
     factor = cluster.settings.replication_factor
     if wanted is None or wanted == factor:
         return
-    steps = []
-    lacking = wanted - sum(node.is_staying for node in cluster.nodes())
-    if wanted > factor and lacking > 0:
-        steps.append(f"add {counted(lacking, 'node')}")
+    if wanted > factor:
+        steps = _nodes_to_add(cluster, wanted)
+    else:
+        steps = ["accept that a lost disk loses messages" if wanted == 1 else "accept fewer copies"]
     yield (
         f"the cluster keeps {counted(factor, 'replica')} of each group, but {compared.node} has "
         f"--replication-factor {wanted}, which applies only to a new cluster; start it with "
@@ -73,21 +73,32 @@ def _replication_factor(compared: Comparison) -> Iterator[str]:
 def _groups(compared: Comparison) -> Iterator[str]:
     wanted, cluster = compared.given.groups, compared.cluster
     existing = sum(group.is_on_ring for group in cluster.groups())
-    count = max(existing, cluster.settings.groups)  # The setting is ahead while groups are created.
+    # The setting is ahead while groups are created, which waits until there is a node for each replica.
+    steps = _nodes_to_add(cluster, cluster.settings.replication_factor)
+    count = existing if steps else max(existing, cluster.settings.groups)
     if wanted is None or wanted == count:
         return
-    text = (
-        f"the cluster has {counted(count, 'queue group')}, but {compared.node} has --groups {wanted}, "
-        "which applies only to a new cluster"
-    )
+    text = f"the cluster has {counted(count, 'queue group')}, but {compared.node} has --groups {wanted}"
     if wanted > count:
-        yield f"{text}; start it without --groups, or {_configure(cluster, [])} --groups {wanted}"
+        yield (
+            f"{text}, which applies only to a new cluster; start it without --groups, or "
+            f"{_configure(cluster, steps)} --groups {wanted}"
+        )
     else:
-        yield f"{text}; groups cannot be removed, so start it without --groups"
+        yield (
+            f"{text}; joining nodes add groups, and groups cannot be removed, "
+            "so start it without --groups"
+        )
+
+
+def _nodes_to_add(cluster: MetadataMachine, factor: int) -> list[str]:
+    """Return the step that gives each of so many replicas a node, unless there are enough."""
+    lacking = factor - sum(node.is_staying for node in cluster.nodes())
+    return [f"add {counted(lacking, 'node')}"] if lacking > 0 else []
 
 
 def _configure(cluster: MetadataMachine, steps: list[str]) -> str:
-    """Return the advice to run `raftq cluster configure`, after the steps without which it would be refused."""
+    """Return the advice to run `raftq cluster configure`, after the steps that must come first."""
     if not levels.SCALING.at(cluster.level):
         steps = [_RAISE_LEVEL, *steps]
     return ", then ".join([*steps, "run: raftq cluster configure"])
@@ -180,6 +191,7 @@ class IgnoredSettings:
         self._calls = calls
         self._confirmation = confirmation
         self._watching: asyncio.Task[None] | None = None
+        self._logged: list[str] = []
         self._is_current = False
         """Whether the metadata has caught up. A replay of its log passes through outdated values."""
         self._other_verifier: str | None = None
@@ -206,10 +218,11 @@ class IgnoredSettings:
             self._watching = self._calls.spawn(self._watch())
 
     async def _watch(self) -> None:
+        # This cannot wait for a quorum, because the wrong address may be what keeps the node from one.
+        self._log_new(self._context.host.bootstrap_state.moved_seeds({self._context.config.name}))
         while not await self._confirmation.confirmed():  # noqa: ASYNC110 - it waits for a quorum.
             await asyncio.sleep(_CHECK_SECONDS)
         self._is_current = True
-        logged: list[str] = []
         compared_verifier = None
         while True:
             cluster = self._context.metadata.machine
@@ -217,12 +230,14 @@ class IgnoredSettings:
             if verifier is not None and verifier != compared_verifier:
                 compared_verifier = verifier
                 self._other_verifier = verifier if await self._differs(verifier) else None
-            current = self.warnings()
-            for warning in current:
-                if warning not in logged:
-                    _log.warning("setting is ignored", reason=warning)
-            logged = current
+            self._log_new(self.warnings())
             await asyncio.sleep(_CHECK_SECONDS)
+
+    def _log_new(self, current: list[str]) -> None:
+        for warning in current:
+            if warning not in self._logged:
+                _log.warning("setting is ignored", reason=warning)
+        self._logged = current
 
     async def _differs(self, verifier: str) -> bool:
         """Return whether an admin password was given that is not the one behind `verifier`."""

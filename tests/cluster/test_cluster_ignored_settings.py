@@ -6,7 +6,7 @@ import shlex
 import socket
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 from support.waiting import until
@@ -95,3 +95,31 @@ def test_a_password_for_a_cluster_without_the_user_admin(tmp_path):
         assert client.status()["warnings"] == []
         with admin(node.url, NEW) as created:
             assert len(created.list_users()) == 2
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")
+def test_a_node_that_its_changed_seeds_cut_off_is_told_how_to_move(tmp_path):
+    with ExitStack() as stack:
+        hosts = ["127.0.0.1"] * 3 + ["127.0.0.2"]
+        sockets = [stack.enter_context(socket.create_server((host, 0))) for host in hosts]
+        client, old, new, peer = ("{}:{}".format(*each.getsockname()) for each in sockets)
+
+    def first(*options):
+        return running(tmp_path, f"--listen={client}", "--log-json", *options, password=OLD)
+
+    def second():
+        members = {"n1": old, "n2": peer}
+        return Node("n2", data=tmp_path / "n2", members=members, admin_password=OLD)
+
+    with first(f"--seeds=n1={old},n2={peer}") as url, second() as node:
+        node.ready()
+
+    with first(f"--seeds=n1={new},n2={peer}"):  # Alone, it has no quorum.
+        until(lambda: "setting is ignored" in (tmp_path / "log").read_text())
+    lines = (tmp_path / "log").read_text().splitlines()
+    [warning] = [json.loads(each)["reason"] for each in lines if "setting is ignored" in each]
+    assert "cluster remove" not in warning
+
+    options = warning.partition("and with: ")[2].split()
+    with second(), first(*options), admin(url, OLD) as user:
+        until(lambda: [each["peer"] for each in user.status()["nodes"]] == [new, peer])

@@ -67,7 +67,7 @@ def test_a_difference_is_reported_until_its_command_has_run(log, first, setting,
         assert restart(world) == restart(world, **first) == []
         [warning] = restart(world, **{setting: value})
         option = setting.replace("_", "-")
-        assert warning.endswith(f", or run: raftq cluster configure --{option} {value}")
+        assert warning.endswith(f" run: raftq cluster configure --{option} {value}")
         configure(world, **{setting: value})
         assert warnings(world) == []
         # The log is replayed from the value that differed.
@@ -108,9 +108,27 @@ def test_what_a_held_feature_level_prevents_is_reported():
         world.leader(1)
         world.config["new_peer_address"] = moved
         groups, address = restart(world, groups=2, peer_address=moved)
-        assert "without --max-feature-level, then run" in groups
+        assert "without --max-feature-level, then add 2 nodes, then run" in groups
         assert "ignores n1:8" in address
         del world.config["max_feature_level"]
         assert restart(world, peer_address=moved) == [address]
         assert restart(world, peer_address=moved) == []
         assert world.nodes["n1"].host.identity.member("n1").port == 8
+
+
+def test_a_command_that_drops_replicas_says_so():
+    with World() as world:
+        world.leader(1)
+        [warning] = restart(world, replication_factor=1)
+    assert "or accept that a lost disk loses messages, then run" in warning
+
+
+def test_groups_that_wait_for_more_nodes_are_reported():
+    with World("n1") as world:
+        world.leader(1)
+        [warning] = restart(world, groups=2)
+        assert "or add 2 nodes, then run: raftq cluster configure --groups 2" in warning
+        configure(world, groups=2)
+        assert len(world.nodes["n1"].host.groups) == 2
+        assert warnings(world) == [warning]
+        assert restart(world, groups=1) == []
