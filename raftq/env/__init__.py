@@ -278,6 +278,11 @@ class MachineInfo(Protocol):
         ...
 
     @property
+    def is_kernel_masked(self) -> bool:
+        """Whether `kernel` stands only for this container, so that others on the kernel have other values."""
+        ...
+
+    @property
     def file_system(self) -> FileSystem | None: ...
 
 

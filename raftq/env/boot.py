@@ -20,3 +20,11 @@ def kernel_boot_number() -> int | None:
         return xxh3_64_intdigest(_BOOT_ID.read_bytes()) or 1
     except OSError:
         return None
+
+
+def is_boot_id_masked() -> bool:
+    """Return whether another file is mounted over the boot id, as LXC and systemd-nspawn do in a container."""
+    try:
+        return _BOOT_ID.stat().st_dev != _BOOT_ID.parent.stat().st_dev
+    except OSError:
+        return False

@@ -7,17 +7,22 @@ mounts, and mounts that hide others. Only Linux tells all this; elsewhere the an
 import os
 import re
 from contextlib import suppress
-from functools import cached_property
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftq.env import FileSystem
-from raftq.env.boot import kernel_boot_number
+from raftq.env.boot import is_boot_id_masked, kernel_boot_number
 
 _IN_MEMORY: Final = frozenset({"tmpfs", "ramfs", "devtmpfs", "rootfs", "hugetlbfs"})
 _MEMORY_DEVICE: Final = re.compile(r"(z?ram)\d+(p\d+)?")
 _LAYERS_MAX: Final = 4
 """In a container, the path of a lower layer may lead back to the mount that lies on it."""
+
+_DELETED: Final = " (deleted)"
+"""The kernel appends this to the path of a file that only an open descriptor keeps."""
+
+_LOCATE: Final = getattr(os, "O_PATH", os.O_RDONLY)
+"""It needs no permission to read, which a node's user seldom has for a disk image."""
 
 _MOUNTS: Final = Path("/proc/self/mountinfo")
 _DEVICES: Final = Path("/sys/dev/block")
@@ -31,18 +36,32 @@ class _Mount(NamedTuple):
 
 
 class RealMachineInfo:
-    """The machine of the data directory `root`. It is examined once, because open files stay on their mounts."""
+    """The machine of the data directory `root`.
+
+    What is found is kept, because open files stay on their mounts. A failure is not, because its cause
+    may pass, as a lack of descriptors does.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root = root
+        self._boot_number: int | None = None
+        self._file_system: FileSystem | None = None
 
-    @cached_property
+    @property
     def kernel(self) -> str | None:
-        number = kernel_boot_number()
-        return None if number is None else f"{number:016x}"
+        self._boot_number = self._boot_number or kernel_boot_number()
+        return None if self._boot_number is None else f"{self._boot_number:016x}"
 
-    @cached_property
+    @property
+    def is_kernel_masked(self) -> bool:
+        return is_boot_id_masked()
+
+    @property
     def file_system(self) -> FileSystem | None:
+        self._file_system = self._file_system or self._examine()
+        return self._file_system
+
+    def _examine(self) -> FileSystem | None:
         try:
             mounts = _read_mounts()
             found = _file_system(self._root, mounts, _LAYERS_MAX)
@@ -67,6 +86,8 @@ def _file_system(path: Path, mounts: dict[str, _Mount], layers: int) -> FileSyst
         return FileSystem(f"{mount.kind} on {memory[1]}", is_volatile=True)
     with suppress(OSError, LookupError):  # A container does not see what lies below it.
         if layers and (below := _stored_in(mount, device)) is not None:
+            if below.name.endswith(_DELETED):
+                return FileSystem(f"{mount.kind} on a deleted file", is_volatile=True)
             lower = _file_system(below, mounts, layers - 1)
             if lower.is_volatile:
                 return FileSystem(f"{mount.kind} on {lower.name}", is_volatile=True)
@@ -96,7 +117,7 @@ def _read_mounts() -> dict[str, _Mount]:
 
 def _mount_id(path: Path) -> str:
     """Return the id of the mount that holds `path`. Raises: OSError, LookupError."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    descriptor = os.open(path, _LOCATE | os.O_CLOEXEC)
     try:
         details = Path(f"/proc/self/fdinfo/{descriptor}").read_text("ascii")
     finally:

@@ -96,6 +96,11 @@ class Facts:
         return {name: kernel for name in machines if (kernel := machines[name]["kernel"])}
 
     @cached_property
+    def with_known_kernel(self) -> set[str]:
+        """The nodes that would be found to share a kernel if they did."""
+        return {name for name in self.kernels if not self.machine_facts[name]["is_kernel_masked"]}
+
+    @cached_property
     def racks(self) -> dict[str, str]:
         """The rack of each node that has one."""
         return {node["name"]: rack for node in self.status["nodes"] if (rack := node.get("rack"))}

@@ -15,6 +15,7 @@ from raftq.fitness.storage import backup_command
 from raftq.fitness.survival import critical_domains
 from raftq.fitness.thresholds import CLOCK_ERROR_MICROS
 from raftq.limits import SECOND
+from raftq.process_names import further_processes, split_process_name
 from raftq.text.plurals import abridged
 
 _SET_CLOCK: Final = "sudo timedatectl set-ntp true"
@@ -74,7 +75,7 @@ def host_notes(facts: Facts) -> Iterator[Finding]:
     for names in list(_hidden_hosts(facts).values())[:SHOWN_MAX]:
         yield Finding("shared_kernel", _one_kernel(names))
     # A node that is down is not counted on, wherever it is.
-    unknown = [name for name in facts.hosts if name in facts.up and name not in facts.kernels]
+    unknown = sorted((facts.hosts.keys() & facts.up) - facts.with_known_kernel)
     if unknown and len(set(facts.machines.values())) > 1:
         text = (
             f"The kernel of {_names(unknown)} is unknown. There a host is the peer address as written, "
@@ -91,7 +92,7 @@ def volatile_data(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
                 "Stop the node, copy the directory to a disk, and start it with that --data."
             )
             if all(map(replication.is_replicated, facts.quorums)):
-                command = remedies.raftq("cluster wait-to-stop", name)
+                command = remedies.raftq("cluster wait-to-stop", _first_process(name, facts))
                 yield Risk(f"{text} First wait until it may stop:", command)
             else:
                 yield Risk(f"{text} First back up the cluster:", backup_command(facts, remedies))
@@ -99,6 +100,12 @@ def volatile_data(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
     unknown = [name for name, each in facts.machine_facts.items() if each["file_system"] is None]
     if unknown:
         raise Unknown(f"The operating system of {_names(unknown)} does not tell the file system.")
+
+
+def _first_process(name: str, facts: Facts) -> str:
+    """Return the name that stands for all the processes that stop together with this one."""
+    first, _ = split_process_name(name)
+    return first if name in further_processes(first, facts.hosts) else name
 
 
 def wrong_clock(facts: Facts, _remedies: Remedies) -> Iterator[Risk]:
@@ -116,7 +123,7 @@ def wrong_clock(facts: Facts, _remedies: Remedies) -> Iterator[Risk]:
         for name, clock in clocks.items()
     }
     if clocks and max(clocks.values()) - min(clocks.values()) > allowed:
-        yield from _disagreeing(clocks, offsets, allowed)
+        yield from _disagreeing(facts, clocks, offsets, allowed)
     elif clocks and all(abs(offset) > CLOCK_ERROR_MICROS for offset in offsets.values()):
         text = (
             f"The clock of {_names(list(clocks))} is {_difference(min(offsets.values(), key=abs))} "
@@ -126,12 +133,17 @@ def wrong_clock(facts: Facts, _remedies: Remedies) -> Iterator[Risk]:
     facts.require_machines()
 
 
-def _disagreeing(clocks: dict[str, int], offsets: dict[str, int], allowed: int) -> Iterator[Risk]:
-    """Report the nodes that differ from the one that most others agree with. This machine breaks a tie."""
+def _disagreeing(
+    facts: Facts, clocks: dict[str, int], offsets: dict[str, int], allowed: int
+) -> Iterator[Risk]:
+    """Report the nodes that differ from the one that most hosts agree with. This machine breaks a tie.
+
+    Hosts count instead of nodes, because the processes of one host read one clock.
+    """
 
     def agreement(name: str) -> tuple[int, int]:
-        agreeing = sum(abs(clock - clocks[name]) <= allowed // 2 for clock in clocks.values())
-        return agreeing, -abs(offsets[name])
+        agreeing = (each for each in clocks if abs(clocks[each] - clocks[name]) <= allowed // 2)
+        return len({facts.machines[each] for each in agreeing}), -abs(offsets[name])
 
     reference = max(clocks, key=agreement)
     for name, clock in clocks.items():

@@ -17,7 +17,7 @@ def examined(facts: Facts) -> Iterator[Finding]:
     for name, subject, count, unit in (
         ("quorums", "the quorums of", len(facts.quorums), "group"),
         ("trial", "the trial of", len(tried), "node"),
-        ("kernels", "the kernels of", len(facts.kernels), "node"),
+        ("kernels", "the kernels of", len(facts.with_known_kernel), "node"),
         ("disks", "the free space of", len(disks), "node"),
         ("file_systems", "the file systems of", len(file_systems), "node"),
         ("clocks", "the clocks of", len(machines), "node"),

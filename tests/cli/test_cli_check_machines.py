@@ -166,3 +166,33 @@ def test_idle_queues_that_acknowledge_early_are_a_note(start):
     assert "Sends to a (acks=none), b (acks=leader) are" in texts(report, "notes")["early_acks"]
     site.apply([["queue", "update", name, "--acks", "quorum"] for name in "ab"])
     assert site.found("notes") == []
+
+
+PROCESSES = ["n1", "n1.2", "n1.3", "n2", "n3"]
+
+
+def test_the_processes_of_one_machine_do_not_outvote_the_clocks_of_two_others(start):
+    site = start("aaabc", names=PROCESSES, groups=1)
+    for name in [*PROCESSES[:3], "client"]:
+        site.machines[name].clock.jump_wall(3 * HOUR)
+    wrong = [each["text"] for each in site.check()["risks"] if each["name"] == "wrong_clock"]
+    assert [text.split()[3] for text in wrong] == PROCESSES[:3]
+
+
+def test_moving_volatile_data_waits_until_all_processes_of_the_node_may_stop(start):
+    site = start("aaabc", names=PROCESSES, groups=1)
+    for name in PROCESSES[1:3]:
+        site.machines[name].machine.file_system = FileSystem("tmpfs", is_volatile=True)
+    remedies = {each["remedy"] for each in site.check()["risks"] if each["name"] == "volatile_data"}
+    assert [remedy.split()[2:4] for remedy in remedies] == [["wait-to-stop", "n1"]]
+
+
+def test_a_container_with_a_boot_id_of_its_own_is_not_called_examined(start):
+    site = start(groups=1)
+    for name in ("n1", "n2"):
+        site.machines[name].machine.is_kernel_masked = True
+    report = site.check()
+    assert texts(report, "examined")["kernels"] == "the kernels of 1 node"
+    assert "The kernel of n1, n2 is unknown" in texts(report, "notes")["hosts"]
+    set_kernels(site, "xxy")
+    assert site.check()["survives"]["host"] is False

@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -74,3 +75,54 @@ def test_without_proc_nothing_is_known(tmp_path, monkeypatch):
     monkeypatch.setattr(machine, "_MOUNTS", tmp_path / "none")
     info = RealMachineInfo(tmp_path)
     assert (info.kernel, info.file_system) == (None, None)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_a_failed_examination_is_repeated(tmp_path, monkeypatch):
+    info = RealMachineInfo(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(boot, "_BOOT_ID", tmp_path / "none")
+        patch.setattr(machine, "_MOUNTS", tmp_path / "none")
+        assert (info.kernel, info.file_system) == (None, None)
+    assert None not in (info.kernel, info.file_system)
+
+
+@pytest.mark.skipif(not can_mount(), reason="needs root and mount namespaces")
+def test_a_boot_id_that_a_container_has_replaced_is_recognized(tmp_path):
+    (tmp_path / "id").write_text("its own")
+    program = "from raftq.env.machine import *; print(RealMachineInfo(Path()).is_kernel_masked)"
+
+    def is_masked(source, target):
+        script = f'mount --bind {source} {target}; "$0" -c "$1"'
+        command = ["unshare", "--mount", "sh", "-ec", script, sys.executable, program]
+        return subprocess.check_output(command, cwd=tmp_path, text=True).strip()
+
+    assert is_masked("id", "/proc/sys/kernel/random/boot_id") == "True"  # As in LXC.
+    assert is_masked("/proc/sys", "/proc/sys") == "False"  # As in Docker.
+
+
+@pytest.mark.skipif(
+    not (can_mount() and shutil.which("mkfs.ext4") and Path("/dev/loop-control").exists()),
+    reason="needs root, mkfs.ext4 and loop devices",
+)
+@pytest.mark.parametrize(
+    ("image", "script", "name"),
+    [
+        ("memory/image", ":", "ext4 on tmpfs"),
+        ("memory/image", "chown 1 memory/image; chmod 600 memory/image", "ext4 on tmpfs"),
+        ("image", "rm image", "ext4 on a deleted file"),
+        ("image", ":", None),
+    ],
+)
+def test_a_loop_device_is_as_volatile_as_its_file(tmp_path, image, script, name):
+    setup = f"""
+        mkdir data memory; mount -t tmpfs none memory
+        truncate -s 4M {image}; mkfs.ext4 -q {image} >&2; mount -o loop {image} data
+    """
+    unprivileged = 'setpriv --bounding-set=-dac_override,-dac_read_search "$0" -c "$1"'
+    command = ["unshare", "--mount", "sh", "-ec", f"{setup}{script}; {unprivileged}"]
+    output = subprocess.check_output([*command, sys.executable, PRINT], cwd=tmp_path, text=True)
+    below = RealMachineInfo(tmp_path).file_system
+    if name is None and below.is_volatile:
+        name = f"ext4 on {below.name}"
+    assert output.split(maxsplit=1)[1] == f"{name is not None} {name or 'ext4'}\n"

@@ -50,6 +50,7 @@ class FactsOperation:
         file_system = machine.file_system if machine else None
         return {
             "kernel": machine.kernel if machine else None,
+            "is_kernel_masked": machine is not None and machine.is_kernel_masked,
             "file_system": file_system.name if file_system else None,
             "is_volatile": file_system is not None and file_system.is_volatile,
             "clock": self.system_clock.wall(),

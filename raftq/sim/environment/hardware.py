@@ -115,6 +115,7 @@ class SimMachineInfo:
 
     kernel: str | None
     file_system: FileSystem | None = _DISK
+    is_kernel_masked: bool = False
 
 
 @dataclass(frozen=True)

@@ -30,10 +30,12 @@ class RecentLogin(TypedDict):
 class MachineFacts(TypedDict):
     """A node's machine. Nodes on one `kernel` have the same value, and `clock` is the system's wall clock.
 
+    If `is_kernel_masked`, a container has a value of its own, so a different one proves nothing.
     `file_system` is that of the data directory, and `is_volatile` if a reboot erases it. Null is unknown.
     """
 
     kernel: str | None
+    is_kernel_masked: bool
     file_system: str | None
     is_volatile: bool
     clock: int
