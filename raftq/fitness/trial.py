@@ -74,6 +74,15 @@ def _results_of(nodes: dict[str, ops.NodeTrial | None]) -> TrialResults:
     )
 
 
+def direct_links(status: ops.Status) -> dict[str, list[str]] | None:
+    """While a link is cut: the nodes that each reaches directly."""
+    cuts = [{*link["nodes"]} for link in status.get("cut_links", ())]
+    if not cuts:
+        return None
+    names = [node["name"] for node in status["nodes"]]
+    return {name: [other for other in names if {name, other} not in cuts] for name in names}
+
+
 def failures(results: TrialResults, status: ops.Status) -> list[str]:
     """Say in a sentence each what has failed."""
     addresses = {node["name"]: node["peer"] for node in status["nodes"]}

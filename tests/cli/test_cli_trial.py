@@ -140,15 +140,15 @@ class Ward(Growing):
         self.notes = []
         return self.call(wait())
 
-    def serves_without(self, name, *, reconnects=True):
-        """Kill the node, and write to every group. With `reconnects`, the other connections break too."""
+    def serves_without(self, name):
+        """Kill the node, break the other connections, and write to every group."""
 
         async def write(client):
             await client.update_queue("q", labels={"without": name})
             await client.send("q", b"x")
 
         self.kill(name)
-        for pair in combinations(self.nodes, 2) if reconnects else ():
+        for pair in combinations(self.nodes, 2):
             self.fabric.reset_connections(*pair)
         self.run(5)
         for each in self.nodes:  # A client may begin with a node that is cut off.
@@ -191,7 +191,7 @@ def violations(contexts, seed):
     """Draw faults, and stop a node that may stop. Return the promises that were broken."""
     draw = random.Random(seed)
     with Ward(contexts, draw.choice([3, 3, 5]), seed=seed) as ward:
-        touched, disks = set(), set()
+        touched = set()
         for _ in range(draw.randint(1, len(ward.names) // 2 + 1)):
             fault, (name, other) = draw.choice([*FAULTS, "one_way"]), draw.sample(ward.names, 2)
             if fault == "one_way":
@@ -199,20 +199,14 @@ def violations(contexts, seed):
                 touched.add(other)
             ward.inflict(fault, name)
             touched.add(name)
-            disks |= {name} if fault in DISKS else set()
         ward.run(2)
         survives = ward.check().survives.node
         order = draw.sample(ward.names, len(ward.names))
         name = order[0] if survives else next(filter(ward.may_stop, order), None)
         if name is None:
-            return ["no node may stop for its repair"]
-        half = len(ward.names) // 2
-        if not survives and name in disks and len(disks) > half:
-            return []  # One of them has to go first.
-        # The repair of a node may have to rely on the connections that are open.
-        is_repair = not survives and name in touched and len(touched) > half
-        is_served = ward.serves_without(name, reconnects=not is_repair)
-        return [] if is_served else [f"stopping {name} ended the service"]
+            is_minority = len(touched) <= len(ward.names) // 2
+            return ["no node may stop for its repair"] if is_minority else []
+        return [] if ward.serves_without(name) else [f"stopping {name} ended the service"]
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -237,14 +231,27 @@ def test_without_the_trial_an_approved_stop_ends_the_service(contexts, monkeypat
 
 
 @pytest.mark.parametrize("fault", ["hung", "refuses", "cannot_call", "expired"])
-def test_of_two_failed_nodes_one_may_stop_but_not_the_healthy_one(contexts, fault):
+def test_beside_two_failed_nodes_of_three_none_may_stop(contexts, fault):
     with Ward(contexts) as ward:
         healthy = ward.leader(0)
         sick = [name for name in ward.names if name != healthy]
         for name in sick:
             ward.inflict(fault, name)
         assert not ward.may_stop(healthy)
-        assert ward.may_stop(sick[0])
+        assert not ward.may_stop(sick[0])
+        assert "stop it without this command" in ward.notes[-1]
+
+
+def test_a_failed_node_through_which_the_cluster_still_serves_may_not_stop(contexts):
+    with Ward(contexts) as ward:
+        hung, limping, _ = sorted(
+            ward.names, key=lambda name: name in {ward.leader(0), ward.leader(1)}
+        )
+        ward.inflict("hung", hung)
+        ward.inflict("no_inodes", limping)
+        ward.do(lambda client: client.send("q", b"x"))
+        assert not ward.may_stop(limping)
+        assert not ward.serves_without(limping)
 
 
 def test_the_failed_calls_of_two_nodes_do_not_let_their_healthy_target_stop(contexts):
@@ -255,7 +262,6 @@ def test_the_failed_calls_of_two_nodes_do_not_let_their_healthy_target_stop(cont
         assert first.startswith("No peer can connect to node n3 ")
         assert second.startswith("Node n1 cannot connect to n2 ")
         assert not ward.may_stop("n2", 5)
-        assert ward.may_stop("n3")
 
 
 def test_a_link_that_fails_one_way_lets_either_end_stop_but_not_the_third_node(contexts):

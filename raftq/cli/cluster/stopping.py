@@ -20,7 +20,7 @@ from raftq.client.client import AsyncClient
 from raftq.client.compat import older_nodes
 from raftq.env import loop
 from raftq.errors import RaftqError, UnsupportedVersion
-from raftq.fitness.trial import TRIAL_SECONDS, failures, run_trials
+from raftq.fitness.trial import TRIAL_SECONDS, direct_links, failures, run_trials
 from raftq.placement.trial import TrialResults
 from raftq.process_names import further_processes
 from raftq.wire import operations as ops
@@ -59,7 +59,7 @@ def wait_to_stop(
     For a node with --processes, this covers all of them, because they stop together.
 
     Each node first tries to write a file and to connect to its peers. One that fails is not counted
-    on, but may itself be stopped for its repair.
+    on. It may itself stop for its repair, if a majority of the others has passed.
 
     Once it returns, the same command for other nodes counts this one as down, until it restarts or
     for 60 s. It does not wait for a group that has no quorum anyway, or fewer than three voters,
@@ -99,7 +99,7 @@ async def until_spared(
                 stops = await _announce(client, machine.names, is_leaving=is_leaving)
                 impact = await client.cluster.what_if(*machine.names)
                 if groups := _groups_that_need(
-                    machine, impact, stops["leaving"], trial, _linked(status)
+                    machine, impact, stops["leaving"], trial, direct_links(status)
                 ):
                     break
             else:
@@ -110,7 +110,7 @@ async def until_spared(
                 await _announce(client, machine.names, is_leaving=False)
             nodes = (await client.status())["nodes"]
         staying = [node for node in nodes if node["name"] not in stops["announced"]]
-        is_sound = not trial.suspects and not any(
+        is_sound = not (trial.suspects or trial.pending) and not any(
             group.get("cannot_vote") for group in impact["groups"]
         )
         if not staying and is_sound:
@@ -123,15 +123,30 @@ async def until_spared(
         deserted_seconds = deserted_seconds + pause if is_deserted else 0
         if deserted_seconds > SHUTDOWN_SECONDS:
             return
-        reasons = [
-            f"waiting: group(s) {', '.join(map(str, groups))} need node {name}",
-            *failures(trial, status),
-        ]
+        reasons = _reasons(name, machine, groups, trial, status)
         if reasons != noted:
             for reason in reasons:
                 note(reason)
             noted = reasons
         await asyncio.sleep(pause)
+
+
+def _reasons(
+    name: str, machine: _StoppingMachine, groups: list[int], trial: TrialResults, status: ops.Status
+) -> list[str]:
+    """Say why the node has to wait."""
+    reasons = [
+        f"waiting: group(s) {', '.join(map(str, groups))} need node {name}",
+        *failures(trial, status),
+    ]
+    if trial.pending:
+        reasons.append(f"The trial has no result yet from {', '.join(sorted(trial.pending))}.")
+    if not trial.failed.isdisjoint(machine.names):
+        reasons.append(
+            f"Node {name} has failed the trial, but the cluster may be serving through it. If nothing "
+            "can be repaired while it runs, stop it without this command, and expect an interruption."
+        )
+    return reasons
 
 
 async def _announce(client: AsyncClient, names: list[str], *, is_leaving: bool) -> ops.Stops:
@@ -157,15 +172,6 @@ async def _resolves(host: str) -> bool:
     return True
 
 
-def _linked(status: ops.Status) -> dict[str, list[str]] | None:
-    """While a link is cut: the nodes that each reaches directly."""
-    cuts = [{*link["nodes"]} for link in status.get("cut_links", ())]
-    if not cuts:
-        return None
-    names = [node["name"] for node in status["nodes"]]
-    return {name: [other for other in names if {name, other} not in cuts] for name in names}
-
-
 def _groups_that_need(
     machine: _StoppingMachine,
     impact: ops.Impact,
@@ -174,21 +180,7 @@ def _groups_that_need(
     linked: dict[str, list[str]] | None,
 ) -> list[int]:
     """Return the groups that have a quorum, could keep one without this machine later, and would lose it now."""
-
-    def trial_allows(staying: set[str], stopping: set[str], half: int) -> bool:
-        absent = {*leaving, *trial.pending}
-        if trial.most_connected(staying, without={*absent, *machine.names}, linked=linked) > half:
-            return True
-        if trial.most_connected(staying | stopping, without=absent, linked=linked) > half:
-            return False
-        # No majority has passed, with or without this machine. If no failed node could stop now, none could be
-        # repaired. But one that can write may be what keeps the group serving, over its open connections.
-        # Either end of a failed link may be healthy, so the nodes that are clearly at fault go first.
-        to_repair = trial.failed & (staying | stopping) or trial.suspects
-        if trial.pending or not stopping <= to_repair:
-            return False
-        writing = (staying & trial.responding) - trial.disks.keys()
-        return stopping <= trial.disks.keys() or len(writing) > half
+    absent = {*machine.names, *leaving, *trial.pending}
 
     def needs(group: ops.GroupImpact) -> bool:
         voters, half = {*group["voters"]}, len(group["voters"]) // 2
@@ -196,7 +188,8 @@ def _groups_that_need(
         # "left" has the voters that can vote without this machine.
         has_quorum = len(group["left"]) + len(stopping) > half
         staying = {*group["left"]} - {*leaving}
-        keeps_quorum = len(staying) > half and trial_allows(staying, stopping, half)
+        # A node that has failed is no exception: the group may be serving through its open files and links.
+        keeps_quorum = trial.most_connected(staying, without=absent, linked=linked) > half
         # Among three machines, a rebalance ends one machine's majority. Among fewer, nothing does.
         is_spread = len(voters - {*machine.names}) > half
         could_spare = is_spread or (len(voters) >= 3 and len(machine.others) >= 2)
