@@ -1,11 +1,13 @@
 """Checks whether a cluster is fit for production, for `raftq cluster check` and the dashboard.
 
-    gather        requests the facts from the cluster; all other modules are pure
+    gather        requests the facts from the cluster; so do `trial` and `impact`, and the rest is pure
     facts         what is known, and why the rest is not
     assess        applies every rule to the facts
     survival      the verdict: whether the cluster would survive losing a node, a host or a rack
     trial         has the nodes try their disks and connections
+    impact        what the loss of given nodes would do, for `raftq cluster what-if`
     replication   the risks to quorums
+    addresses     the risk of advertised addresses that do not work
     storage       the risks of disks and backups
     machines      the risks of shared kernels, volatile file systems and wrong clocks
     access        the risks of ports, certificates and logins

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
-from raftq.fitness import access, machines, queues, replication, storage
+from raftq.fitness import access, addresses, machines, queues, replication, storage
 from raftq.fitness.facts import Facts, Unknown
 from raftq.fitness.remedies import Remedies
 from raftq.fitness.report import SHOWN_MAX, Finding, FitnessReport, Risk
@@ -21,6 +21,7 @@ RULES: Final[dict[str, Callable[[Facts, Remedies], Iterator[Risk]]]] = {
     "replica_behind": replication.replica_behind,
     "trial_failed": replication.trial_failed,
     "cut_link": replication.cut_link,
+    "dead_address": addresses.dead_address,
     "single_copy": replication.single_copy,
     "shared_host": machines.shared_host,
     "shared_rack": replication.shared_rack,
@@ -69,6 +70,7 @@ def assess(facts: Facts, remedies: Remedies, ignore: Collection[str] = ()) -> Fi
 
 def _notes(facts: Facts) -> Iterator[Finding]:
     yield from machines.host_notes(facts)
+    yield from addresses.address_notes(facts)
     if facts.racks and (unracked := sorted(facts.hosts.keys() - facts.racks.keys())):
         text = f"No rack is set for {abridged(unracked, SHOWN_MAX)}. Start every node with --rack."
         yield Finding("missing_rack", text)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, NamedTuple, TypeVar
 
+from raftq.client.transport.url import Address
 from raftq.fitness.report import SHOWN_MAX
 from raftq.ids import GroupId, ReplicaId
 from raftq.placement.hosts import host_of
@@ -42,6 +43,15 @@ class TimeSpan(NamedTuple):
     duration: int
 
 
+class AddressTrial(NamedTuple):
+    """The checking client's attempt to connect to the address that a node advertises to clients."""
+
+    address: Address
+    failure: str | None
+    is_host_reached: bool
+    """Whether the client has connected to the same host at an address in its URL."""
+
+
 class Unknown(Exception):
     """A rule needs facts that are missing. The message says why they are."""
 
@@ -63,6 +73,8 @@ class Facts:
     trial: TrialResults | Missing = _NOT_TRIED
     asked: TimeSpan | Missing = _NOT_ASKED
     """From the request for `cluster` to its response."""
+    addresses: dict[str, AddressTrial] | Missing = _NOT_TRIED
+    """By node, for those that are up."""
 
     @cached_property
     def hosts(self) -> dict[str, str]:

@@ -11,16 +11,20 @@ from typing import Final, TypeVar
 from raftq import levels
 from raftq.client.client import AsyncClient
 from raftq.client.compat import older_nodes
+from raftq.client.transport.url import Address
 from raftq.errors import RaftqError
-from raftq.fitness.facts import Facts, Missing, TimeSpan
+from raftq.fitness.facts import AddressTrial, Facts, Missing, TimeSpan
 from raftq.fitness.replication import is_stopped
 from raftq.fitness.trial import TRIAL_SECONDS, run_trials
 from raftq.ids import METADATA_GROUP
+from raftq.placement.hosts import host_of
 from raftq.placement.trial import TrialResults
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _RETRIES: Final = 4
 _RETRY_SECONDS: Final = 0.5
+_ADDRESS_SECONDS: Final = 2.0
 _NO_QUORUM: Final = Missing("This cannot be seen while a group has no quorum.")
 _NO_PERMISSION: Final = Missing("This needs the admin permission.")
 
@@ -48,6 +52,7 @@ async def gather(
         await asyncio.sleep(_RETRY_SECONDS)
         facts = await _without_queues(client, seconds)
     facts = replace(facts, trial=await _trial(client, facts, seconds, trial_seconds))
+    facts = replace(facts, addresses=await _addresses(client, facts))
     if isinstance(facts.queues, Missing):
         return facts
     if any(map(is_stopped, facts.quorums)):
@@ -92,6 +97,33 @@ async def _trial(
     if isinstance(facts.cluster, Missing):
         return facts.cluster
     return await _within(run_trials(client, facts.status, trial_seconds), trial_seconds + seconds)
+
+
+async def _addresses(client: AsyncClient, facts: Facts) -> dict[str, AddressTrial]:
+    """Connect to the address that each running node advertises to clients."""
+    router = client._router  # noqa: SLF001 - no public call names an address.
+
+    async def failure_of(address: Address) -> str | None:
+        try:
+            await router.to_address(address, router.allow(_ADDRESS_SECONDS))
+        except RaftqError as error:
+            return str(error)
+        return None
+
+    advertised = {
+        node["name"]: Address(host_of(text), int(text.rpartition(":")[2]))
+        for node in facts.status["nodes"]
+        if (text := node["client"]) and node["name"] in facts.up
+    }
+    hosts = {address.host for address in advertised.values()}
+    in_url = [address for address in router.url_addresses if address.host in hosts]
+    addresses = list(dict.fromkeys([*advertised.values(), *in_url]))
+    failed = dict(zip(addresses, await together(map(failure_of, addresses)), strict=True))
+    reached = {address.host for address in in_url if failed[address] is None}
+    return {
+        name: AddressTrial(address, failed[address], is_host_reached=address.host in reached)
+        for name, address in advertised.items()
+    }
 
 
 def _is_settling(facts: Facts) -> bool:

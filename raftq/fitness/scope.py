@@ -10,6 +10,7 @@ from raftq.text.plurals import counted
 def examined(facts: Facts) -> Iterator[Finding]:
     """Yield each subject with a phrase that counts what was seen of it."""
     tried = () if isinstance(facts.trial, Missing) else facts.trial.tried
+    addresses = () if isinstance(facts.addresses, Missing) else facts.addresses
     loads = [node for node in facts.status["nodes"] if node["load"] and node["name"] in facts.up]
     disks = facts.nodes.keys() | {node["name"] for node in loads}
     machines = facts.machine_facts
@@ -17,6 +18,7 @@ def examined(facts: Facts) -> Iterator[Finding]:
     for name, subject, count, unit in (
         ("quorums", "the quorums of", len(facts.quorums), "group"),
         ("trial", "the trial of", len(tried), "node"),
+        ("addresses", "the client addresses of", len(addresses), "node"),
         ("kernels", "the kernels of", len(facts.with_known_kernel), "node"),
         ("disks", "the free space of", len(disks), "node"),
         ("file_systems", "the file systems of", len(file_systems), "node"),

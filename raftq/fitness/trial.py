@@ -1,4 +1,4 @@
-"""Has the nodes run their trials, for `raftq cluster check` and `raftq cluster wait-to-stop`."""
+"""Has the nodes run their trials, for `raftq cluster check`, `what-if` and `wait-to-stop`."""
 
 import asyncio
 from typing import Final
@@ -25,7 +25,7 @@ async def run_trials(client: AsyncClient, status: ops.Status, seconds: float) ->
     deadline = loop.time() + seconds
     finished: dict[str, ops.NodeTrial | None] = {}
     while True:
-        reply = await _request(client)
+        reply = await _request(client, members=len(status["nodes"]))
         if reply is None:
             up = frozenset(node["name"] for node in status["nodes"] if node["up"])
             return TrialResults(untried=up)
@@ -42,16 +42,21 @@ async def run_trials(client: AsyncClient, status: ops.Status, seconds: float) ->
         await asyncio.sleep(_POLL_SECONDS)
 
 
-async def _request(client: AsyncClient) -> ops.ClusterTrial | None:
+async def _request(client: AsyncClient, *, members: int) -> ops.ClusterTrial | None:
     """Return the trials as they stand, or None if no node that the client reaches has the operation."""
     router = client._router  # noqa: SLF001 - the trial has no public call.
+    replies = []
     try:
-        return await router.call(ops.CLUSTER_TRIAL(), client.timeout)
+        reply = await router.call(ops.CLUSTER_TRIAL(), client.timeout)
     except RaftqError as error:
         if not older_nodes.lacks_operation(error):
             raise
-    # During an upgrade, a node that has been upgraded can try all those that have.
-    replies = await router.ask_all(ops.CLUSTER_TRIAL(), router.allow(_OTHER_NODE_SECONDS))
+    else:
+        if 2 * len(reply["nodes"]) > members:
+            return reply
+        replies.append(reply)
+    # The node that was asked has an older release, or is cut off from most. Another may try more nodes.
+    replies += await router.ask_all(ops.CLUSTER_TRIAL(), router.allow(_OTHER_NODE_SECONDS))
     return max(replies, key=lambda reply: len(reply["nodes"]), default=None)
 
 

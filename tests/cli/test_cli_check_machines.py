@@ -15,7 +15,7 @@ from raftq.server.admin.cluster_facts import FactsOperation
 
 HOUR = 3_600 * SECOND
 SUBJECTS = [
-    *("quorums", "trial", "kernels", "disks", "file_systems", "clocks", "access"),
+    *("quorums", "trial", "addresses", "kernels", "disks", "file_systems", "clocks", "access"),
     *("backups", "tokens", "acks", "subscriptions"),
 ]
 
@@ -49,7 +49,7 @@ def test_what_a_user_may_not_see_is_not_called_examined(start):
     site.apply([["user", "create", "shop", "--no-password"]])
     site.login = {"token": site.do(lambda client: client.create_token("shop")).secret}
     report = site.check()
-    assert list(texts(report, "examined")) == ["quorums", "disks"]
+    assert list(texts(report, "examined")) == ["quorums", "addresses", "disks"]
     for name in ("volatile_data", "wrong_clock", "early_acks"):
         assert "admin permission" in texts(report, "unchecked")[name]
 

@@ -5,6 +5,7 @@ import logging
 import random
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import combinations
 
 import pytest
@@ -18,8 +19,10 @@ from raftq.env.tls.stream import TlsNetwork, TlsPolicy
 from raftq.errors import RaftqError
 from raftq.fitness.assess import assess
 from raftq.fitness.gather import gather
+from raftq.fitness.impact import tried_impact
 from raftq.fitness.remedies import Remedies
 from raftq.limits import SECOND
+from raftq.server import Address
 from raftq.server.admin import trial
 from raftq.sim.environment.disk import TRIAL_PATH
 from raftq.sim.environment.slow_link import SimSlowLink
@@ -65,13 +68,14 @@ def contexts(tmp_path_factory):
 class Ward(Growing):
     """An idle cluster with TLS between its nodes. Every node has a replica of every group."""
 
-    def __init__(self, contexts, size=3, *, seed=1, older=(), **config):
+    def __init__(self, contexts, size=3, *, seed=1, older=(), advertised=None, **config):
         super().__init__(
             *NAMES[:size], seed=seed, groups=1, start=False, replication_factor=size, **config
         )
         self.contexts = contexts
         self.certificates = dict.fromkeys(self.names, "valid")
         self.older = older
+        self.advertised = advertised or {}
         self.start()
         self.do(lambda client: client.create_queue("q"))
         self.run(8)
@@ -81,6 +85,7 @@ class Ward(Growing):
             dial=lambda: self.contexts[self.certificates[name]][0],
             accept=lambda: self.contexts[self.certificates[name]][1],
         )
+        config = replace(config, advertise=self.advertised.get(name))
         peers = TlsNetwork(environment.network, policy)
         await super()._run(name, replace(environment, peer_network=peers), config)
         if name in self.older:
@@ -126,18 +131,18 @@ class Ward(Growing):
         facts = self.do(lambda client: gather(client, 20, **options), names)
         return assess(facts, Remedies(), ["no_backup"])
 
-    def may_stop(self, name, seconds=25):
+    def may_stop(self, name, seconds=25, names=None):
         async def resolves(_host):
             return True
 
         async def wait():
             with suppress(TimeoutError, RaftqError):
                 async with asyncio.timeout(seconds):
-                    await until_spared(name, self.connect_client, resolves, self.notes.append)
+                    await until_spared(name, connect, resolves, self.notes.append)
                     return True
             return False
 
-        self.notes = []
+        connect, self.notes = partial(self.connect_client, names), []
         return self.call(wait())
 
     def serves_without(self, name):
@@ -254,6 +259,15 @@ def test_a_failed_node_through_which_the_cluster_still_serves_may_not_stop(conte
         assert not ward.serves_without(limping)
 
 
+def test_a_failed_node_that_waits_for_another_stop_is_not_told_to_go_without_asking(contexts):
+    with Ward(contexts) as ward:
+        assert ward.may_stop("n1")
+        ward.inflict("no_inodes", "n3")
+        ward.run(FRESH_SECONDS)
+        assert not ward.may_stop("n3", 5)
+        assert ward.notes[-1].startswith("Node n3 cannot write")
+
+
 def test_the_failed_calls_of_two_nodes_do_not_let_their_healthy_target_stop(contexts):
     with Ward(contexts) as ward:
         ward.inflict("cannot_call", "n1")
@@ -288,6 +302,16 @@ def test_a_node_that_is_down_fails_no_trial_of_its_peers(contexts, fault):
         getattr(ward.machines["n5"], fault)()
         report = ward.check(["n1"])
         assert (report.survives.node, failures(report)) == (True, [])
+
+
+def test_a_node_that_is_cut_off_does_not_speak_for_the_others(contexts):
+    with Ward(contexts, 5) as ward:
+        for name in ward.names[:4]:
+            ward.fabric.block(name, "n5")
+            ward.fabric.block("n5", name)
+        ward.run(10)
+        assert ward.may_stop("n1", names=["n5"])
+        assert ward.serves_without("n1")
 
 
 @pytest.mark.parametrize("seconds", [0.3, 4])
@@ -356,3 +380,48 @@ def test_a_cluster_of_older_nodes_is_judged_as_before(contexts):
         assert "untried: n1, n2, n3." in report.unchecked[0].text
         assert ward.may_stop("n1")
         assert ward.notes == ["counted, but untried: n1, n2, n3"]
+
+
+@pytest.mark.parametrize("fault", ["hung", "refuses"])
+def test_what_if_agrees_with_the_check(contexts, fault):
+    def what_if(name):
+        return ward.do(lambda client: tried_impact(client, [name]))
+
+    with Ward(contexts) as ward:
+        assert what_if("n1") == (ward.do(lambda client: client.cluster.what_if("n1")), [])
+        ward.inflict(fault, "n3")
+        ward.run(FRESH_SECONDS)
+        impact, [text] = what_if("n1")
+        assert (impact["safe"], impact["queues"]) == (False, ["q"])
+        assert [group["quorum"] for group in impact["groups"]] == [False, False]
+        assert "ode n3 " in text
+        assert what_if("n3").impact["safe"]
+        assert ward.do(lambda client: client.cluster.what_if("n1"))["safe"]
+
+
+def test_a_dead_client_port_is_a_risk_because_clients_cannot_fail_over_to_it(contexts):
+    async def fail_over(client):
+        await client.send("q", b"x")
+        ward.machines["n1"].kill()
+        await client.send("q", b"x")
+
+    with Ward(contexts, advertised={name: Address(name, 71) for name in ("n2", "n3")}) as ward:
+        report = ward.check()
+        assert [risk.name for risk in report.risks] == ["dead_address"] * 2
+        assert report.risks[0].text.startswith(
+            "Node n2 advertises n2:71 to clients, but listens on port 70: "
+        )
+        assert report.survives.node is True
+        with pytest.raises(RaftqError, match="no node could be reached"):
+            ward.do(fail_over, ["n1"])
+
+
+@pytest.mark.parametrize(
+    ("advertised", "url"), [(Address("outside", 17_400), None), (Address("n3", 17_400), ["n1"])]
+)
+def test_an_address_that_may_be_translated_is_only_a_note(contexts, advertised, url):
+    with Ward(contexts, advertised={"n3": advertised}) as ward:
+        report = ward.check(url)
+        assert report.risks == []
+        [text] = [note.text for note in report.notes if note.name == "unreachable_address"]
+        assert f"n3 at {advertised.host}:17400" in text

@@ -12,6 +12,7 @@ from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.client.administration.cluster import ClusterAdmin, Transferred
 from raftq.client.client import AsyncClient
+from raftq.fitness.impact import tried_impact
 from raftq.limits import MIB
 from raftq.text.plurals import counted
 from raftq.wire import operations as ops
@@ -127,6 +128,7 @@ def what_if(
     """Show which groups and queues would lose quorum if these nodes stopped now.
 
     Only replicas that can vote now count: not learners, nor those that are down, lost or damaged.
+    Nor does a node that fails to write a file or to connect to its peers when it is asked to.
     Exit status: 0 if every group keeps its quorum, else 1.
 
     ```
@@ -134,9 +136,9 @@ def what_if(
     raftq cluster what-if n2 n5 --json
     ```
     """
-    found = with_client(servers, lambda client: client.cluster.what_if(*names))
+    found, failed = with_client(servers, lambda client: tried_impact(client, names))
     if as_json:
-        print_json(found)
+        print_json({**found, "trial_failures": failed})
     else:
         rows = [
             (g["group"], _names(g["voters"]), _names(g["left"]), "kept" if g["quorum"] else "LOST")
@@ -149,6 +151,8 @@ def what_if(
             for node, why in group.get("cannot_vote", {}).items():
                 if why != "is down":
                     print_text(f"group {group['group']}: {node} {why}")
+        for text in failed:
+            print_text(text)
         lost = [str(g["group"] or "0 (metadata)") for g in found["groups"] if not g["quorum"]]
         verdict = f"these groups would lose quorum: {', '.join(lost)}"
         print_text(

@@ -141,7 +141,8 @@ def _reasons(
     ]
     if trial.pending:
         reasons.append(f"The trial has no result yet from {', '.join(sorted(trial.pending))}.")
-    if not trial.failed.isdisjoint(machine.names):
+    # If only this node has failed, it waits for one that is down or leaving, and that wait will end.
+    if trial.failed.intersection(machine.names) and trial.suspects.difference(machine.names):
         reasons.append(
             f"Node {name} has failed the trial, but the cluster may be serving through it. If nothing "
             "can be repaired while it runs, stop it without this command, and expect an interruption."

@@ -43,6 +43,7 @@ class FactsOperation:
             "free_bytes": context.environment.disk.free_bytes(),
             "is_full": any(group.log.is_full for group in context.host.groups.values()),
             "machine": self._machine_facts(),
+            "client_port": context.client_address.port,
         }
 
     def _machine_facts(self) -> ops.MachineFacts:

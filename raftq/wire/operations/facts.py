@@ -51,6 +51,7 @@ class NodeFacts(TypedDict):
     free_bytes: int
     is_full: bool
     machine: NotRequired[MachineFacts]
+    client_port: NotRequired[int]
 
 
 class GroupVoters(TypedDict):
@@ -86,7 +87,8 @@ CLUSTER_FACTS = Operation(
 """What `raftq cluster check` needs beyond `status`. `nodes` has those that responded, with null for an older
 release. `tokens` has those that expire. While a link is cut, `neighbours` has the nodes that each reaches directly.
 `failed` has the nodes that are past the down timeout and not draining, each with the groups that wait for it because a
-rebuild would give one host their majority. Release 0.8.0 omits it, `early_acks` and each node's `machine`."""
+rebuild would give one host their majority. Release 0.8.0 omits it, `early_acks` and each node's `machine`
+and `client_port`, on which it listens."""
 
 
 class NodeTrial(TypedDict):
