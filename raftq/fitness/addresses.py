@@ -10,10 +10,11 @@ from collections.abc import Iterator
 from raftq.fitness.facts import AddressTrial, Facts, Missing, known
 from raftq.fitness.remedies import RESTART, Remedies
 from raftq.fitness.report import SHOWN_MAX, Finding, Risk
+from raftq.process_names import split_process_name
 from raftq.text.plurals import abridged
 
 
-def dead_address(facts: Facts, _remedies: Remedies) -> Iterator[Risk]:
+def dead_address(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
     for name, tried in known(facts.addresses).items():
         if _is_dead(name, tried, facts):
             text = (
@@ -21,7 +22,8 @@ def dead_address(facts: Facts, _remedies: Remedies) -> Iterator[Risk]:
                 f"{facts.nodes[name]['client_port']}: {tried.failure}. Clients that lack it in their "
                 "URL cannot fail over to it. Correct or remove its --advertise, and on its host run:"
             )
-            yield Risk(text, RESTART)
+            first, _ = split_process_name(name)
+            yield Risk(text, f"{remedies.raftq('cluster wait-to-stop', first)} && {RESTART}")
 
 
 def address_notes(facts: Facts) -> Iterator[Finding]:

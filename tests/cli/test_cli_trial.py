@@ -411,6 +411,7 @@ def test_a_dead_client_port_is_a_risk_because_clients_cannot_fail_over_to_it(con
         assert report.risks[0].text.startswith(
             "Node n2 advertises n2:71 to clients, but listens on port 70: "
         )
+        assert report.risks[0].remedy.startswith("raftq cluster wait-to-stop n2 && ")
         assert report.survives.node is True
         with pytest.raises(RaftqError, match="no node could be reached"):
             ward.do(fail_over, ["n1"])
