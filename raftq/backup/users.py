@@ -8,7 +8,6 @@ place of one that is yet to be restored. So a creator is restored in two steps: 
 with a quota for just the saved queues; then the grants and the real quota, once all queues exist.
 """
 
-import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
@@ -25,6 +24,7 @@ from raftq.client.results import require_complete
 from raftq.errors import UnsupportedVersion
 from raftq.security.permissions import names_subscription
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
+from raftq.text.commands import joined
 from raftq.wire import operations as ops
 
 _SETTINGS: Final = ("down_timeout_us", "max_moves", "auto_rebalance")
@@ -185,7 +185,7 @@ def _lacks_quota(user: str, quota: QuotaRow) -> str:
         command += [f"--{name.replace('_', '-')}", str(limit)]
     return (
         f"the quota of user {user!r} was left out, because that user already exists; "
-        f"set it with `{shlex.join(command)}`"
+        f"set it with `{joined(command)}`"
     )
 
 

@@ -8,7 +8,6 @@ nothing.
 
 import asyncio
 import errno
-import shlex
 from collections.abc import Collection
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -23,6 +22,7 @@ from raftq.server.replicas import manifest, recover, rejoin
 from raftq.server.replicas.inspection import ReplicaReport
 from raftq.server.replicas.recover import RecoveryDecision, whole_node
 from raftq.server.replicas.survivors import SurvivorReport, share_of, survivor
+from raftq.text.commands import raftq_command
 from raftq.text.parsing import parse_path
 
 __all__ = [
@@ -139,7 +139,7 @@ class QuorumRecovery:
         if self.is_rejoining():
             raise InvalidArgument(
                 f"node {name!r} is already prepared to rejoin. Keep its data directory, start it "
-                f"and run `raftq cluster replace {shlex.quote(name)}`. If no other node has group 0, use "
+                f"and run `{raftq_command('cluster replace', name)}`. If no other node has group 0, use "
                 "--undo-rejoin and then recover the whole cluster"
             )
         recover.check(self._identity, self._reports, groups, skipped, accepts_loss=accepts_loss)

@@ -50,6 +50,7 @@ from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.sending import moving_error
 from raftq.placement.federation import NAME_PATTERN, ClusterRecord, Move, QueueRecord
 from raftq.task_groups import cancel_all, together
+from raftq.text.commands import raftq_command
 from raftq.wire import operations as ops
 
 
@@ -443,7 +444,7 @@ class FederationAdministration:
             if queue.layout.move or holds_messages(await member.describe_queue(queue.name)):
                 raise QueueNotEmpty(
                     f"cluster {name!r} holds messages of queue {queue.name!r}; move them with "
-                    f"`raftq federation drain {name}`"
+                    f"`{raftq_command('federation drain', name)}`"
                 )
         if queues and not force:
             await self.drain_cluster(name)

@@ -31,6 +31,7 @@ from raftq.placement.shards import ShardMap, pages
 from raftq.reserved_names import MOVE_LABEL, UPSTREAM_CURSOR_PREFIX
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.task_groups import at_most, together
+from raftq.text.commands import raftq_command
 from raftq.text.plurals import abridged
 from raftq.wire import operations as ops
 
@@ -197,9 +198,9 @@ async def _find_queues(
         try:
             await member.reach()
         except ConnectionFailed as error:
+            command = raftq_command("federation shard remove", member.name, options=["--force"])
             raise ConnectionFailed(
-                f"{error}; a rebuild needs every member. If it is lost for good too, run `raftq "
-                f"federation shard remove {member.name} --force`"
+                f"{error}; a rebuild needs every member. If it is lost for good too, run `{command}`"
             ) from error
         if not (await member.whoami()).may("admin"):
             raise AccessDenied(f"a rebuild needs the admin permission on cluster {member.name!r}")

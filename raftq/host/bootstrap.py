@@ -23,7 +23,6 @@ metadata group, so only it can vote. Crashes are harmless because:
 The prepared list is group 0's first configuration, at index 0. It is not a log entry.
 """
 
-import shlex
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any
@@ -35,6 +34,7 @@ from raftq.host.roster import adoption
 from raftq.ids import ClusterId, NodeIncarnation
 from raftq.observability.logs import logger
 from raftq.process_names import further_processes
+from raftq.text.commands import raftq_command
 from raftq.text.plurals import counted
 from raftq.wire import cbor
 
@@ -140,7 +140,7 @@ class Bootstrap:
         listed = {seed.name for seed in self.seeds}
         return [
             f"the member {m.name}={m.host}:{m.port} is not in the --seeds of node "
-            f"{self.identity.name!r}; add it there, or run: raftq cluster remove {shlex.quote(m.name)}"
+            f"{self.identity.name!r}; add it there, or run: {raftq_command('cluster remove', m.name)}"
             for m in self._members_to_list(listed)
             if m.name not in listed
         ]

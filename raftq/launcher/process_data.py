@@ -4,12 +4,12 @@ The first process uses the node's directory itself, so an existing node gains pr
 a file. Each further one has a complete data directory in it: `process-2`, `process-3` and so on.
 """
 
-import shlex
 from pathlib import Path
 
 from raftq.errors import InvalidArgument
 from raftq.launcher import local_data
 from raftq.process_names import directory_name, process_name, process_of_directory
+from raftq.text.commands import raftq_command
 
 
 def process_directory(data: Path, number: int) -> Path:
@@ -69,7 +69,9 @@ def retire_surplus(data: Path, name: str, count: int) -> None:
 
 def _too_few_text(data: Path, name: str, members: list[int], count: int) -> str:
     names = [process_name(name, number) for number in members]
-    commands = " && ".join(f"raftq cluster remove {shlex.quote(each)} --wait" for each in names)
+    commands = " && ".join(
+        raftq_command("cluster remove", each, options=["--wait"]) for each in names
+    )
     return (
         f"{data} also holds {', '.join(names)}, which the cluster still counts on; start this node with "
         f"--processes {members[-1]}. To go down to {count}, then run this, and restart it: {commands}"

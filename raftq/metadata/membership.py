@@ -4,8 +4,6 @@ Every member has a replica of group 0, whose own Raft configuration records whic
 removed node's incarnation (its data directory's id) is kept, so that the directory is refused permanently.
 """
 
-import shlex
-
 from msgspec.structs import asdict, replace
 
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument
@@ -22,6 +20,7 @@ from raftq.metadata.commands import (
 from raftq.metadata.records import Node, Relocation
 from raftq.metadata.replies import Changed, NodeReply
 from raftq.metadata.tables import Tables
+from raftq.text.commands import raftq_command
 
 
 def join(tables: Tables, command: JoinNode) -> NodeReply:
@@ -35,7 +34,7 @@ def join(tables: Tables, command: JoinNode) -> NodeReply:
     if known is not None and known.incarnation != command.incarnation:
         raise ClusterMismatch(
             f"the cluster already has a node named {name!r}, with another data directory; choose "
-            f"another --name, or remove that node first: raftq cluster remove {shlex.quote(name)}"
+            f"another --name, or remove that node first: {raftq_command('cluster remove', name)}"
         )
     for other in tables.nodes.values():
         if other is not known and (other.peer_host, other.peer_port) == (host, port):

@@ -22,6 +22,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.errors import InvalidArgument
 from raftq.placement.federation import MAX_CLUSTERS, ClusterRecord, PublicUrl, QueueRecord
+from raftq.text.commands import raftq_command
 
 POINTS: Final = 256
 """Shares differ by about a sixteenth: one over the square root."""
@@ -118,7 +119,7 @@ class ShardMap(Struct, frozen=True, forbid_unknown_fields=True):
         if cluster.id in self.shards:
             raise InvalidArgument(
                 f"cluster {cluster.name!r} is a shard of the registry; run "
-                f"`raftq federation shard remove {cluster.name}` first"
+                f"`{raftq_command('federation shard remove', cluster.name)}` first"
             )
 
     def candidates(self, name: str) -> list[str]:

@@ -5,12 +5,11 @@ import re
 from pathlib import Path
 
 SOURCE = Path(__file__).parents[2] / "raftq"
-_BEFORE_NAME = re.compile(r"raftq (queue|dead|job|user) [a-z-]+( create)? $")
-_NEAR_APPLICATIONS = (
-    *("calls/", "client/", "contrib/", "gateway/", "jobs/", "worker/"),
-    *("cli/framework/", "cli/messages/", "cli/queues/"),
+_BEFORE_NAME = re.compile(
+    r"raftq (mirror|(queue|dead|job|user|cluster|federation) [a-z-]+( create| remove)?) $"
 )
-"""These print what applications have chosen. `shlex` leaves line breaks and backticks in a word."""
+_OWN_NAMES_ONLY = ("text/", "bench/", "spark/java.py", "spark/session.py", "fitness/", "launcher/")
+"""These may use `shlex`, which leaves line breaks and backticks in a word. They print no tenant's names."""
 
 
 def names_in_format_strings(source):
@@ -34,6 +33,6 @@ def test_no_command_is_put_together_by_hand():
         source, name = path.read_text("utf-8"), path.relative_to(SOURCE).as_posix()
         if "raftq " in source:
             findings += [f"{name}:{line}" for line in names_in_format_strings(source)]
-        if re.search(r"shlex\.(quote|join)", source) and name.startswith(_NEAR_APPLICATIONS):
+        if re.search(r"shlex\.(quote|join)", source) and not name.startswith(_OWN_NAMES_ONLY):
             findings.append(name)
     assert not findings, " ".join(findings)

@@ -1,7 +1,6 @@
 """`raftq cluster status` and `raftq cluster replace`. This module also registers the other cluster commands."""
 
 import asyncio
-import shlex
 from typing import Annotated, Final
 
 import typer
@@ -23,6 +22,7 @@ from raftq.cli.queues.moves import show_moves
 from raftq.client.client import AsyncClient
 from raftq.errors import ConnectionFailed, NoQuorum, Timeout
 from raftq.ids import METADATA_GROUP
+from raftq.text.commands import raftq_command
 from raftq.text.plurals import counted
 from raftq.wire import operations as ops
 
@@ -116,7 +116,7 @@ def waiting_replacements(found: ops.Status) -> list[str]:
     lines = []
     for name in (node["name"] for node in found["nodes"] if node.get("replacement")):
         step = (
-            f"run: raftq cluster replace {shlex.quote(name)}"
+            f"run: {raftq_command('cluster replace', name)}"
             if has_leader
             else "group 0 needs a leader first: bring back a majority of the nodes with their "
             "data, or see `raftq cluster recover --help`"

@@ -8,7 +8,6 @@ The plan and its consequences are printed first, and confirmed with the node's n
 are listed even if nothing is changed, because the operator needs them to choose a survivor.
 """
 
-import shlex
 import sys
 from collections.abc import Collection, Mapping
 from contextlib import ExitStack
@@ -35,6 +34,7 @@ from raftq.embedded.recovery import (
 from raftq.errors import InvalidArgument
 from raftq.ids import GroupId
 from raftq.launcher.process_data import directories_of_node
+from raftq.text.commands import raftq_command
 from raftq.text.parsing import decode_text, parse_path
 
 _LOST: Final = (
@@ -542,7 +542,7 @@ def _print_recovered(name: str, decision: RecoveryDecision) -> None:
     for row in decision.rows:
         print_text(f"group {row.group} was recovered on {name}, as replica {row.replica}")
     if decision.successor:
-        print_note(f"start the node, then run: raftq cluster replace {shlex.quote(name)}")
+        print_note(f"start the node, then run: {raftq_command('cluster replace', name)}")
     else:
         print_note("start the node; `raftq cluster status` shows when the groups have leaders")
 

@@ -1,6 +1,5 @@
 """`raftq tls`: create and renew certificates."""
 
-import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -11,6 +10,7 @@ from raftq.cli.framework.options import DIRECTORY, JsonOption
 from raftq.cli.framework.output import print_json, print_text
 from raftq.client.transport.url import CA_VARIABLE
 from raftq.env.tls import DEFAULT_DAYS
+from raftq.text.commands import quoted
 
 app = App(help="Create and renew TLS certificates.")
 
@@ -94,7 +94,7 @@ def _report(directory: Path, *, with_gateway: bool, as_json: bool) -> None:
     if as_json:
         print_json({**files, "hosts": made.hosts, "expires": made.expires.isoformat()})
         return
-    ca, ca_key, cert, key, *gateway_files = map(shlex.quote, files.values())
+    ca, ca_key, cert, key, *gateway_files = map(quoted, files.values())
     print_text(f"Certificate for {', '.join(made.hosts)}, valid until {made.expires:%Y-%m-%d}.")
     print_text(f"Nodes:   raftq node ... --tls-cert {cert} --tls-key {key} --tls-ca {ca}")
     if with_gateway:

@@ -1,7 +1,6 @@
 """`raftq dev`: a cluster on this machine, one process per node, until Ctrl-C."""
 
 import asyncio
-import shlex
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from importlib import import_module
 from pathlib import Path
@@ -19,6 +18,7 @@ from raftq.env.signals import stop_on_signal, survive_hangup
 from raftq.gateway.settings import DEFAULT_PORT, Settings, read_key_file
 from raftq.launcher.processes import Processes
 from raftq.task_groups import cancel_all
+from raftq.text.commands import quoted, raftq_command
 
 _SHUTDOWN_SECONDS = 25.0
 _POLL_SECONDS = 0.5
@@ -192,8 +192,8 @@ def _advice(processes: Processes, name: str) -> str:
     if not any(any(processes.directory(each).glob("group-*")) for each in processes.names):
         return f"The first startup is slow on a busy machine; for details see {processes.log_path(name)}"
     return (
-        "If its data is lost, wait until the other nodes are ready and run: raftq cluster "
-        f"replace {name}. For details see {processes.log_path(name)}"
+        "If its data is lost, wait until the other nodes are ready and run: "
+        f"{raftq_command('cluster replace', name)}. For details see {processes.log_path(name)}"
     )
 
 
@@ -215,7 +215,7 @@ def _print_endpoints(processes: Processes, gateway: str | None, *, as_json: bool
         return
     print_text(processes.url)
     if processes.tls_ca:
-        ca = shlex.quote(str(processes.tls_ca))
+        ca = quoted(str(processes.tls_ca))
         print_text(f"export RAFTQ_URL={processes.url} RAFTQ_TLS_CA={ca}")
     if gateway:
         print_text(gateway)

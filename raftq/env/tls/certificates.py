@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 import ssl
 import stat
 import tempfile
@@ -17,6 +16,7 @@ from raftq.env.network import is_wildcard, parse_ip
 from raftq.env.owner import FileOwner, make_directories, owner_of
 from raftq.env.tls.contexts import read_pem
 from raftq.errors import InvalidArgument, NotInstalled, TlsError
+from raftq.text.commands import raftq_command
 
 try:
     from cryptography import x509
@@ -176,7 +176,7 @@ def create(
         if (directory / name).exists():
             raise InvalidArgument(
                 f"{directory / name} already exists; choose another directory, or issue a new node "
-                f"certificate with `raftq tls renew {shlex.quote(str(directory))}`"
+                f"certificate with `{raftq_command('tls renew', str(directory))}`"
             )
     key = ec.generate_private_key(ec.SECP256R1())
     # Authorities need different names to share a CA file during a rotation.

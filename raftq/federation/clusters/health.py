@@ -22,6 +22,7 @@ from raftq.errors import (
 from raftq.federation.clusters.load import LoadEstimate, traffic_of
 from raftq.federation.clusters.registry import Registry
 from raftq.placement.shards import RING_SIZE, ShardMap, ring_of
+from raftq.text.commands import raftq_command
 from raftq.wire import operations as ops
 
 _PROBE_SECONDS: Final = 3.0
@@ -141,7 +142,8 @@ async def _shard_row(registry: Registry, shards: ShardMap, cluster: str) -> Shar
     }
     if cluster in shards.lost:
         row["state"] = "lost"
-        row["error"] = f"repeat `raftq federation shard remove {row['name']} --force`"
+        command = raftq_command("federation shard remove", row["name"], options=["--force"])
+        row["error"] = f"repeat `{command}`"
         return row
     client = registry.client_of(cluster)
     try:

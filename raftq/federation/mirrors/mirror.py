@@ -43,6 +43,7 @@ from raftq.limits import MAX_MESSAGE_BYTES
 from raftq.redaction import printable
 from raftq.reserved_names import HOLD_PREFIX
 from raftq.task_groups import together
+from raftq.text.commands import raftq_command
 from raftq.text.plurals import counted
 from raftq.wire import operations as ops
 
@@ -89,9 +90,10 @@ async def producer_name(source: PartitionClient, queue: QueueInfo) -> str:
 def unknown_hold(queue: str, problem: str, holds: list[HoldStatus]) -> InvalidArgument:
     """The error for a mirror whose hold cannot be identified."""
     listed = ", ".join(f"{each.name} ({each.target or 'a subscription'})" for each in holds)
+    options = ["--from", "SOURCE", "--remove", "--hold", "NAME"]
     return InvalidArgument(
         f"{problem}. Queue {queue!r} has these holds: {listed}. Remove one with "
-        f"`raftq mirror {queue} --from SOURCE --remove --hold NAME`"
+        f"`{raftq_command('mirror', queue, options=options)}`"
     )
 
 

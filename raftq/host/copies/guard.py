@@ -13,7 +13,6 @@ a restart could succeed while the only peer that has the evidence is down.
 """
 
 import asyncio
-import shlex
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
@@ -28,6 +27,7 @@ from raftq.host.transport.links import Links
 from raftq.host.transport.peers import Handshake
 from raftq.limits import SECOND
 from raftq.storage import small_file
+from raftq.text.commands import raftq_command
 from raftq.wire import cbor
 from raftq.wire.handshake import DirectoryGeneration, DirectoryLineage, ExpectedMember
 
@@ -297,7 +297,7 @@ def _outdated_text(name: str, peer: str) -> str:
     return (
         f"this data directory is an outdated copy of node {name!r}: node {peer!r} has seen a later "
         "start or write of that node. Start the node on its newest directory. If that is lost, move "
-        f"this one aside, start with an empty --data and run `raftq cluster replace {shlex.quote(name)}`. To "
+        f"this one aside, start with an empty --data and run `{raftq_command('cluster replace', name)}`. To "
         "restore a backup of all nodes, first stop every node that is not from that backup. To run "
         "one beside the original, use `raftq cluster relocate`"
     )

@@ -6,7 +6,6 @@ data into a subdirectory, which is a complete data directory, and continues as a
 replaced. The file stays until then, so that the node does not bootstrap again. Nothing is deleted.
 """
 
-import shlex
 from typing import Final
 
 from raftq.env import Disk
@@ -15,6 +14,7 @@ from raftq.host.copies import store
 from raftq.host.identity import Identity
 from raftq.host.transport.peers import Handshake
 from raftq.storage import small_file
+from raftq.text.commands import raftq_command
 from raftq.wire import cbor
 
 PATH: Final = "rival"
@@ -87,17 +87,17 @@ def stop_text(identity: Identity, peer: str, *, has_queues: bool) -> str:
         f"{peer!r} shows that this name and peer address belong to a member of an existing one. "
     )
     if not has_queues:
-        return found + f"It now waits for: raftq cluster replace {shlex.quote(name)}"
+        return found + f"It now waits for: {raftq_command('cluster replace', name)}"
     directory = _directory(f"{identity.cluster:032x}", has_queues=True)
     return found + (
         "Messages that it acknowledged are only in this data directory. Start the node again: it "
-        f"moves them to the subdirectory {directory}, and waits for `raftq cluster replace {shlex.quote(name)}`. "
+        f"moves them to the subdirectory {directory}, and waits for `{raftq_command('cluster replace', name)}`. "
         "Then copy them to the cluster with `raftq replay`"
     )
 
 
 def waiting_text(name: str) -> str:
-    return f"node {name!r} lost its data and waits; run: raftq cluster replace {shlex.quote(name)}"
+    return f"node {name!r} lost its data and waits; run: {raftq_command('cluster replace', name)}"
 
 
 def warnings(disk: Disk, name: str) -> list[str]:

@@ -3,7 +3,6 @@
 All peer connections share this state. `links.py` extends it with listening and dialling.
 """
 
-import shlex
 from asyncio import AbstractEventLoop
 from typing import Any, NamedTuple, Protocol
 
@@ -22,6 +21,7 @@ from raftq.observability.logs import logger
 from raftq.observability.repeats import LogRateLimiter
 from raftq.raft import Message
 from raftq.security.pending_connections import SMALL_PORT_CONNECTIONS, PendingConnections
+from raftq.text.commands import raftq_command
 from raftq.wire import handshake
 from raftq.wire.feature_level import level_features, level_of
 from raftq.wire.frames import FrameKind
@@ -257,7 +257,7 @@ class Peers:
                     f"node {hello.node!r} has obsolete data from before this cluster "
                     "recovered from quorum loss; keep it, because it may be the only copy of a "
                     "group. Stop the node, run `raftq cluster recover --data DIR --rejoin`, start "
-                    f"it, then run: raftq cluster replace {shlex.quote(hello.node)}"
+                    f"it, then run: {raftq_command('cluster replace', hello.node)}"
                 )
             raise ClusterMismatch(f"node {hello.node!r} belongs to another cluster")
         if member.incarnation != hello.incarnation:
@@ -268,7 +268,7 @@ class Peers:
             raise ClusterMismatch(
                 f"the data directory of node {hello.node!r} is not the one that this cluster "
                 "knows (it was wiped or replaced), so it cannot vote; restore the old "
-                f"directory, or run: raftq cluster replace {shlex.quote(hello.node)}"
+                f"directory, or run: {raftq_command('cluster replace', hello.node)}"
             )
 
     def established(self, hello: Handshake) -> None:

@@ -16,6 +16,7 @@ from raftq.jobs.core.settings import DEDUP_SECONDS_MIN, FEDERATED_QUEUE_OPTIONS,
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.workload import Workload
 from raftq.queue_options import OPTIONS
+from raftq.text.commands import quoted
 
 
 def queue_findings(queue: QueueSummary, settings: Settings, work: Workload) -> Iterator[Finding]:
@@ -43,7 +44,7 @@ def abandoned_queue(queue: QueueDescription, settings: Settings) -> Finding:
     text = f"no task names the queue {queue.name!r}, which still holds jobs ({queue.depth})"
     remedy = (
         "Unless it is another service's, run a worker that has their tasks with "
-        f"`--queue {settings.queue_name(queue.name)}` until it is empty"
+        f"`--queue {quoted(settings.queue_name(queue.name))}` until it is empty"
     )
     return Finding("note", "queue_without_worker", queue.name, text, remedy)
 

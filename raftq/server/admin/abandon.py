@@ -4,7 +4,6 @@ The metadata leader first asks all nodes for their replicas, and refuses a group
 An abandoned group restarts empty, in its next `generation`, whose offsets begin above all earlier ones.
 """
 
-import shlex
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
@@ -20,6 +19,7 @@ from raftq.server.controller.planning import ClusterView
 from raftq.server.controller.replica_search import FoundReplica, ReplicaFindings, ReplicaSearch
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
+from raftq.text.commands import quoted
 from raftq.wire import operations as ops
 
 _WORKS = "it has a quorum"
@@ -134,7 +134,7 @@ def _reason_to_keep(
         names = [node.name for node in silent]
         return (
             f"{', '.join(names)} may only be down. Start them, or if their disks are gone for good, "
-            f"replace them or add {' '.join(f'--lost {shlex.quote(name)}' for name in names)}"
+            f"replace them or add {' '.join(f'--lost {quoted(name)}' for name in names)}"
         )
     return ""
 
@@ -154,7 +154,7 @@ def _survives(copy: FoundReplica) -> str:
     source = f" --from {copy.state}" if "." in copy.state else ""
     return (
         f"a replica survives on {copy.node}. Stop that node and run: raftq cluster recover "
-        f"--data DIR --group {copy.group}{source}. To give that copy up instead, add --lost {shlex.quote(copy.node)}"
+        f"--data DIR --group {copy.group}{source}. To give that copy up instead, add --lost {quoted(copy.node)}"
     )
 
 

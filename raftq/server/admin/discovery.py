@@ -12,7 +12,6 @@ operator can give it up. An empty node never votes in any case: see `host/bootst
 """
 
 import asyncio
-import shlex
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from itertools import cycle
@@ -33,6 +32,7 @@ from raftq.ids import METADATA_GROUP
 from raftq.observability.logs import logger
 from raftq.server.context import NodeContext
 from raftq.server.routing.router import Router
+from raftq.text.commands import raftq_command
 from raftq.wire import operations as ops
 
 _log = logger("raftq.server")
@@ -198,5 +198,5 @@ def _needed_text(name: str, groups: list[int]) -> str:
     return (
         f"node {name!r} has lost its data, and group(s) {', '.join(map(str, groups))} have no quorum "
         "without it. Bring back their other nodes or the old data directory, or give that "
-        f"directory up with: raftq cluster replace {shlex.quote(name)}"
+        f"directory up with: {raftq_command('cluster replace', name)}"
     )

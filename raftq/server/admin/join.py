@@ -1,7 +1,6 @@
 """Adds a node to a running cluster. Both ends of `join_node` are here: the starting node's, and the cluster's."""
 
 import asyncio
-import shlex
 from collections.abc import Awaitable, Callable
 from typing import Final, cast
 
@@ -19,6 +18,7 @@ from raftq.server.controller.members import MembershipController
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.router import Router
 from raftq.server.routing.server_call import ServerCall
+from raftq.text.commands import raftq_command
 from raftq.wire import operations as ops
 from raftq.wire.handshake import pack_history, unpack_history
 
@@ -236,6 +236,6 @@ class JoinOperation:
         if response is None:
             raise ClusterMismatch(
                 f"node {member.name!r} has lost its data; move its --data aside, start it with an "
-                f"empty one, and run: raftq cluster replace {shlex.quote(member.name)}"
+                f"empty one, and run: {raftq_command('cluster replace', member.name)}"
             )
         return response

@@ -60,6 +60,7 @@ from raftq.server.replicas.progress import recovery_progress
 from raftq.storage import small_file
 from raftq.storage.group_log import GroupLog, Sizes
 from raftq.storage.read_guard import ReadGuard
+from raftq.text.commands import raftq_command
 
 _log = logger("raftq.server")
 
@@ -213,8 +214,8 @@ class ReplicaStore:
             raise ClusterMismatch(
                 "the directory group-0 of this active node is gone, so it cannot vote "
                 "safely. Its other groups may be the only copies: keep them with `raftq cluster "
-                "recover --data DIR --rejoin`, start the node, and run: raftq cluster replace "
-                f"{identity.name}"
+                "recover --data DIR --rejoin`, start the node, and run: "
+                f"{raftq_command('cluster replace', identity.name)}"
             )
         machine = MetadataMachine(identity.first_cluster, identity.first_members())
         self._context.metadata.attach(machine)
