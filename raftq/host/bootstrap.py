@@ -34,7 +34,7 @@ from raftq.host.roster import adoption
 from raftq.ids import ClusterId, NodeIncarnation
 from raftq.observability.logs import logger
 from raftq.process_names import further_processes
-from raftq.text.commands import raftq_command
+from raftq.text.commands import quoted, raftq_command
 from raftq.text.plurals import counted
 from raftq.wire import cbor
 
@@ -132,7 +132,7 @@ class Bootstrap:
                 f"the member {member.name} has the peer address {Address(member.host, member.port)}, but node "
                 f"{self.identity.name!r} was given {given} for it, and with --seeds that moves no member; "
                 f"give the stored address, or start {member.name} once without --seeds, and with: "
-                f"--peer-advertise {shlex.quote(given)}"
+                f"--peer-advertise {quoted(given)}"
             )
         return warnings
 
