@@ -4,13 +4,15 @@ Rules
 
 1. A synchronized clock is trusted at once.
 2. Any other is trusted after a bounded wait, if it is plausible against the last stored time. Otherwise a
-   power cut that also takes the time server would keep every node down.
+   power cut that also takes the time server would keep every node down. A power cut of hours looks like a
+   clock that is hours ahead, so the time server then gets longer to return.
 3. The last stored time is the modification time of the file `clock`, which a running node renews. So `touch`
    on that file is how an operator vouches for the clock, once.
 4. Nothing is written during the wait, so that a restart cannot make a wrong clock plausible.
 """
 
 import ctypes
+import math
 import os
 import shlex
 import sys
@@ -36,8 +38,13 @@ _log = logger("raftq.server")
 VARIABLE: Final = "RAFTQ_CLOCK_WAIT"
 
 PLAUSIBLE_MICROS: Final = 3_600 * SECOND
-"""The longest time for which a machine may seem to have been off. A longer one looks the same as a clock
-that is ahead, so this is also how early a wrong clock can make a message expire."""
+"""How far the clock may be from what the last stored time explains."""
+
+POWER_CUT_MICROS: Final = 86_400 * SECOND
+"""The longest time for which a machine may seem to have been off. A clock that is ahead looks the same,
+so this is also how early a wrong clock can make a message expire."""
+
+_POWER_CUT_WAIT_FACTOR: Final = 5
 
 RENEW_SECONDS: Final = 120.0
 _EMPTY_WAIT_SECONDS: Final = 5.0
@@ -68,6 +75,12 @@ def is_plausible(stored: StoredTime, *, now: int, booted_at: int) -> bool:
         return abs(booted_at - stored.booted_at) <= PLAUSIBLE_MICROS
     # The time since the boot has certainly passed, so only the time before it is in doubt.
     return stored.written_at < now and booted_at - stored.written_at <= PLAUSIBLE_MICROS
+
+
+def suggests_power_cut(stored: StoredTime, *, booted_at: int) -> bool:
+    """Whether the machine seems to have been off for hours. On the same boot, that would be a jump."""
+    micros_off = booted_at - stored.written_at
+    return stored.booted_at is None and PLAUSIBLE_MICROS < micros_off <= POWER_CUT_MICROS
 
 
 def is_synchronized() -> bool:
@@ -113,9 +126,10 @@ def wait_for_clock(directories: list[Path], seconds: float, service: ServiceMana
         stored = stored_time(directories)
         now = clock.wall()
         booted_at = now - clock.monotonic() - clock.suspended()
-        is_trusted = stored is None or is_plausible(stored, now=now, booted_at=booted_at)
-        left = _wait_seconds(stored, seconds) - waited
-        if is_trusted and left <= 0:
+        limit = _wait_seconds(stored, seconds, now=now, booted_at=booted_at)
+        is_trusted = math.isfinite(limit)
+        left = limit - waited
+        if left <= 0:
             _log.warning("starting with a clock that is not synchronized", clock=_shown(now))
             return
         if waited >= report_at.get(is_trusted, 0):
@@ -129,11 +143,16 @@ def wait_for_clock(directories: list[Path], seconds: float, service: ServiceMana
         waited += _POLL_SECONDS
 
 
-def _wait_seconds(stored: StoredTime | None, seconds: float) -> float:
+def _wait_seconds(stored: StoredTime | None, seconds: float, *, now: int, booted_at: int) -> float:
+    """How long to wait for synchronization in all. It is infinite for a clock that cannot be trusted."""
     if stored is None:
         return min(seconds, _EMPTY_WAIT_SECONDS)
-    has_run_on_this_boot = stored.booted_at is not None
-    return 0.0 if has_run_on_this_boot else seconds
+    if is_plausible(stored, now=now, booted_at=booted_at):
+        has_run_on_this_boot = stored.booted_at is not None
+        return 0.0 if has_run_on_this_boot else seconds
+    if suggests_power_cut(stored, booted_at=booted_at):
+        return _POWER_CUT_WAIT_FACTOR * seconds
+    return math.inf
 
 
 def _report_wait(seconds_left: float, service: ServiceManager) -> None:

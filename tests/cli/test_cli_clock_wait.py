@@ -85,7 +85,11 @@ def machine(tmp_path, monkeypatch):
         (600, 30, 60),
         (-600, 30, 60),
         (3 * DAY + 600, 3 * DAY, 60),
-        (3 * HOUR, 30, None),
+        (3 * HOUR, 30, 300),
+        (23 * HOUR, 30, 300),
+        (3 * DAY + 5 * HOUR, 3 * DAY, 300),
+        (25 * HOUR, 30, None),
+        (-3 * HOUR, 30, None),
         (400 * DAY, 30, None),
         (5 * DAY, 3 * DAY, None),
         (-STORED, 30, None),
@@ -117,6 +121,14 @@ def test_a_restart_on_the_same_boot_waits_only_if_the_clock_has_jumped(machine, 
     assert machine.seconds_until_start() == expected
 
 
+def test_a_time_server_that_returns_after_a_long_power_cut_ends_the_wait(machine):
+    machine.store()
+    machine.now += 5 * HOUR
+    machine.synchronized_after = 200
+    assert machine.seconds_until_start() == 200
+    assert machine.statuses == ["Waiting for the clock to be synchronized"]
+
+
 def test_a_new_node_waits_briefly(machine):
     assert machine.seconds_until_start() == 5
     assert list(machine.directory.iterdir()) == []
@@ -125,7 +137,7 @@ def test_a_new_node_waits_briefly(machine):
 def test_a_torn_file_still_has_its_time(machine):
     path = machine.directory / "clock"
     path.write_bytes(b"")
-    os.utime(path, (STORED - DAY, STORED - DAY))
+    os.utime(path, (STORED - 2 * DAY, STORED - 2 * DAY))
     assert machine.seconds_until_start() is None
 
 
