@@ -10,10 +10,11 @@ from typer.core import TyperCommand
 
 from raftq import __version__
 from raftq.cli.framework.conversion import CommandGroup
-from raftq.cli.framework.output import print_failure, wants_json
+from raftq.cli.framework.output import print_error, print_failure, wants_json
 from raftq.cli.registry import COMMANDS, HELP_SECTIONS, LazyCommands, load
 from raftq.env.stdio import finish_output, prepare_streams
 from raftq.errors import RaftqError
+from raftq.journal import is_journal
 from raftq.redaction import redact
 
 FAILED = 1
@@ -39,6 +40,8 @@ def _redacted_usage_errors() -> Iterator[None]:
                     "Got unexpected extra arguments. A password is never an argument: "
                     "use --password-file or standard input."
                 )
+            if is_journal():  # typer's own report has no priority.
+                print_error("UsageError", usage_error.format_message())
         raise
 
 

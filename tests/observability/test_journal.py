@@ -54,3 +54,8 @@ def test_another_stream_gets_no_prefix(tmp_path):
 def test_the_error_that_ends_a_command_is_an_error(tmp_path):
     [line] = lines_of(tmp_path, ["-m", "raftq", "node"])
     assert line.startswith("<3>InvalidArgument")
+
+
+def test_a_wrong_option_is_an_error(tmp_path):
+    lines = lines_of(tmp_path, ["-m", "raftq", "node", "--lisen"])
+    assert lines[0].startswith("<3>UsageError: No such option")
