@@ -50,10 +50,11 @@ class ServiceManager:
         """How long the manager waits for a heartbeat; 0 if it expects none."""
         self._kills = kills
         self._detector = FreezeDetector(kills=kills)
-        self._interval_seconds = _INTERVAL_SECONDS_MAX
+        self.interval_seconds = _INTERVAL_SECONDS_MAX
+        """The time between heartbeats."""
         if watchdog_micros:
             share = watchdog_micros / SECOND / _HEARTBEATS_PER_TIMEOUT
-            self._interval_seconds = min(share, _INTERVAL_SECONDS_MAX)
+            self.interval_seconds = min(share, _INTERVAL_SECONDS_MAX)
         self._probe = ThreadProbe(os.getpid())
         self._is_ready = False
         self._is_ready_unsent = False
@@ -128,19 +129,19 @@ class ServiceManager:
 
         if self.address is not None:
             self._probe = ThreadProbe(os.getpid(), threading.get_native_id())
-            repeat_on_loop(beat, seconds=self._interval_seconds)
+            repeat_on_loop(beat, seconds=self.interval_seconds)
 
     def _extend_timeouts(self) -> None:
         sleep = unpatched("time", "sleep")
         while self.watchdog_micros or not self._is_ready or self._is_ready_unsent:
-            sleep(self._interval_seconds)
+            sleep(self.interval_seconds)
             if self._is_stopping:
                 return  # A shutdown has deadlines of its own.
             if self._is_ready_unsent:
                 self._send_ready()
             is_starting = not self._is_ready
             activity = self._probe.activity()
-            seconds = self._interval_seconds
+            seconds = self.interval_seconds
             if self._detector.check(activity, seconds=seconds, is_starting=is_starting):
                 continue
             if is_starting:

@@ -8,7 +8,8 @@ import socket
 import sqlite3
 import subprocess
 import sys
-from contextlib import closing
+import uuid
+from contextlib import closing, suppress
 from pathlib import Path
 
 import django
@@ -96,6 +97,39 @@ def test_a_worker_that_waits_for_the_cluster_stops_cleanly(shop, nowhere):
     with shop.worker() as worker:
         shop.wait_for_log("cannot reach the queues")
         stop(worker)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs abstract sockets")
+def test_a_worker_that_waits_for_the_cluster_is_ready_and_sends_heartbeats(shop, nowhere):
+    shop.configure(url=nowhere)
+    name = f"raftq-test-{uuid.uuid4()}"
+    variables = {"NOTIFY_SOCKET": f"@{name}", "WATCHDOG_USEC": "400000"}
+    lines = []
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(f"\0{name}")
+
+        def has_heartbeats():
+            with suppress(BlockingIOError):
+                while True:
+                    lines.extend(manager.recv(4_096, socket.MSG_DONTWAIT).decode().splitlines())
+            return lines.count("WATCHDOG=1") >= 3
+
+        with shop.worker(env=variables) as worker:
+            until(has_heartbeats, seconds=90)
+            stop(worker)
+    assert lines.index("READY=1") < lines.index("WATCHDOG=1")
+
+
+@pytest.mark.parametrize("options", [{"no_such_option": 1}, {}])
+def test_a_failed_start_is_an_error_in_the_journal(shop, options):
+    shop.configure(**options)
+    stream = shop.log.stat()
+    variables = {"JOURNAL_STREAM": f"{stream.st_dev}:{stream.st_ino}"}
+    with shop.worker("--queue=unlisted", env=variables) as worker:
+        assert worker.wait(60) == 1
+    lines = shop.log.read_text().splitlines()
+    assert lines
+    assert all(line.startswith("<3>") for line in lines)
 
 
 def test_the_guide(tmp_path, raftq_cluster):

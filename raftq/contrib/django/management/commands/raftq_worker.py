@@ -1,6 +1,7 @@
 """`manage.py raftq_worker`: runs a worker for the Django tasks of one backend, as `raftq worker` does for `Jobs`."""
 
 import json
+import logging
 import signal
 import sys
 import threading
@@ -36,12 +37,14 @@ from raftq.jobs.core.findings import warn_of
 from raftq.jobs.core.startup import prepare_queues, prepare_results
 from raftq.jobs.core.time_limits import require_main_thread
 from raftq.jobs.core.workload import Workload
+from raftq.journal import is_journal, prioritize_unhandled, with_priority
 from raftq.platforms import is_posix, require_posix
 from raftq.text.parsing import parse_duration
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
 from raftq.worker.logs import choose_json
+from raftq.worker.notifying import reporting_through_outage
 from raftq.worker.reloading import follow_reloader
 from raftq.worker.soft_limits import can_interrupt_here
 
@@ -79,6 +82,14 @@ _OPTION_FLAGS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
 """These replace the backend's `OPTIONS` of the same name."""
 
 
+class _ErrorOutput(OutputWrapper):
+    """Marks its lines as errors for the journal. Django writes here why a command has failed."""
+
+    def write(self, msg: str = "", *more: Any, **named: Any) -> None:
+        text = with_priority(msg.removesuffix("\n"), logging.ERROR) if is_journal() else msg
+        super().write(text, *more, **named)
+
+
 class Command(BaseCommand):
     """The management command. Django finds this class by the name of its module."""
 
@@ -107,7 +118,8 @@ class Command(BaseCommand):
         if is_posix() and "--check" not in argv:
             prepare_streams()
             buffer_output(as_json="--log-json" in argv)
-            self.stdout, self.stderr = OutputWrapper(sys.stdout), OutputWrapper(sys.stderr)
+            self.stdout, self.stderr = OutputWrapper(sys.stdout), _ErrorOutput(sys.stderr)
+            prioritize_unhandled()
         super().run_from_argv(argv)
 
     def execute(self, *args: Any, **flags: Any) -> Any:
@@ -133,7 +145,9 @@ class Command(BaseCommand):
                 self._check_deployment(flags)
                 return
             with _exiting_on_signals():
-                worker = _prepare(flags, stack, owns_process=self._called_from_command_line)
+                worker = _prepare(
+                    flags, stack, owns_process=self._called_from_command_line, service=service
+                )
             db.connections.close_all()  # Tasks open connections of their own.
             report = partial(self._report, worker.stats, as_json=flags["json"])
             worker.run_as_command(
@@ -232,7 +246,13 @@ def _plan(flags: dict[str, Any], *, owns_process: bool) -> _WorkerSetup:
     return _WorkerSetup(worker, handler, deployment)
 
 
-def _prepare(flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = False) -> Worker:
+def _prepare(
+    flags: dict[str, Any],
+    stack: ExitStack,
+    *,
+    owns_process: bool = False,
+    service: ServiceManager | None = None,
+) -> Worker:
     """Validate the flags and settings, then create the queues, start the outbox's relay and return the worker."""
     worker, handler, deployment = _plan(flags, owns_process=owns_process)
     backend: RaftqBackend = handler.backend
@@ -240,7 +260,7 @@ def _prepare(flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = Fa
     work = deployment.work
     stack.enter_context(worker.serving_admin())  # Creating the queues waits through an outage.
     handler.work = work
-    handler.time_limits = _prepare_queues(backend, work)
+    handler.time_limits = _prepare_queues(backend, work, service or ServiceManager())
     warn_of(cache_findings(options))
     if options.outbox is not None:
         for name in work.queue_names:
@@ -252,12 +272,19 @@ def _prepare(flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = Fa
     return worker
 
 
-def _prepare_queues(backend: RaftqBackend, work: Workload) -> dict[str, float]:
+def _prepare_queues(
+    backend: RaftqBackend, work: Workload, service: ServiceManager
+) -> dict[str, float]:
     cluster = backend.cluster
-    time_limits = cluster.thread.run(prepare_queues(cluster.queues, work))
-    if backend.settings.results is True:
-        cluster.thread.run(prepare_results(cluster.results, backend.settings, work.queue_names))
-    return time_limits
+
+    async def prepare() -> dict[str, float]:
+        async with reporting_through_outage(service):
+            time_limits = await prepare_queues(cluster.queues, work)
+            if backend.settings.results is True:
+                await prepare_results(cluster.results, backend.settings, work.queue_names)
+        return time_limits
+
+    return cluster.thread.run(prepare())
 
 
 def _runs_tasks_on_main_thread(flags: dict[str, Any], *, owns_process: bool) -> bool:
