@@ -31,11 +31,28 @@ def test_the_node_waits_for_the_clock_and_the_boot_does_not():
 def test_only_the_drop_in_needs_notifications(name):
     unit = (ROOT / f"deploy/systemd/{name}.service").read_text()
     drop_in = (ROOT / f"deploy/systemd/{name}.service.d/notify.conf").read_text()
-    for setting in ("Type=notify", "WatchdogSec=", "DefaultDependencies=no"):
+    for setting in ("Type=notify", "WatchdogSec="):
         assert f"\n{setting}" in drop_in
         assert f"\n{setting}" not in unit
     assert f"\nRuntimeDirectory={name}\n" in drop_in
     assert f"%t/{name}/{KILLS_FILE};" in drop_in
+
+
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
+def test_the_boot_waits_for_no_unit_that_lacks_its_drop_in(tmp_path):
+    """Such a unit is ordered after the node, so the boot would wait for the clock through it."""
+    wanted = tmp_path / "multi-user.target.wants"
+    wanted.mkdir()
+    for name in ("raftq.service", "raftq-gateway.service", "raftq-worker.service"):
+        shutil.copy(ROOT / "deploy/systemd" / name, tmp_path)
+        (wanted / name).symlink_to(tmp_path / name)
+    variables = {"SYSTEMD_UNIT_PATH": f"{tmp_path}:", "SYSTEMD_LOG_LEVEL": "debug"}
+    command = ["systemd-analyze", "verify", "--man=no", "multi-user.target"]
+    done = subprocess.run(
+        command, env=os.environ | variables, capture_output=True, text=True, check=False
+    )
+    assert done.stdout.count("Wants: raftq") == 3
+    assert "After: raftq" not in done.stdout
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
