@@ -1,0 +1,143 @@
+"""Defines a subscription's balance, which says what became of each stored message, and renders it.
+
+    stored = acknowledged + dead + discarded + waiting + unchecked
+
+The reports of `raftq audit` and `raftq analyze` both open with it.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from html import escape
+from typing import Any, Final
+
+_NAME_COLUMNS: Final = ("queue", "subscription")
+_TERMS: Final = ("stored", "acknowledged", "dead", "discarded", "waiting")
+_REASONS_COLUMN: Final = "discarded as"
+
+
+@dataclass(frozen=True, slots=True)
+class Balance:
+    """What became of the messages of one subscription, over all partitions of its queue."""
+
+    queue: int
+    subscription: str
+    queue_name: str | None = None
+    stored: int = 0
+    """The messages that the queue stored for this subscription, whether or not its filter matches them."""
+    acknowledged: int = 0
+    dead: int = 0
+    """The dead letters. One that was redriven counts where it is now."""
+    discarded: Mapping[str, int] = field(default_factory=dict)
+    """By reason, such as "filtered", "expired" or "cancelled"."""
+    waiting: int = 0
+    """The messages that are ready, scheduled, waiting for a retry or in flight."""
+    unchecked: int = 0
+    """The messages whose end the available history does not show."""
+
+    @property
+    def unexplained(self) -> int:
+        """The stored messages that are in no term. It is 0 if the balance adds up."""
+        ended = self.acknowledged + self.dead + sum(self.discarded.values())
+        return self.stored - ended - self.waiting - self.unchecked
+
+    def to_map(self) -> dict[str, Any]:
+        """Plain values, for JSON."""
+        return {
+            "queue": self.queue,
+            "queue_name": self.queue_name,
+            "subscription": self.subscription,
+            "stored": self.stored,
+            "acknowledged": self.acknowledged,
+            "dead": self.dead,
+            "discarded": dict(sorted(self.discarded.items())),
+            "waiting": self.waiting,
+            "unchecked": self.unchecked,
+            "unexplained": self.unexplained,
+        }
+
+
+def totals(parts: Iterable[Balance]) -> list[Balance]:
+    """Add up the parts of each subscription, such as its partitions. The result is sorted by name."""
+    sums: dict[tuple[int, str], Balance] = {}
+    for part in parts:
+        key = part.queue, part.subscription
+        sums[key] = _add(sums[key], part) if key in sums else part
+    return sorted(sums.values(), key=lambda each: (_queue_label(each), each.subscription))
+
+
+def _add(first: Balance, second: Balance) -> Balance:
+    return Balance(
+        queue=first.queue,
+        subscription=first.subscription,
+        queue_name=first.queue_name or second.queue_name,
+        stored=first.stored + second.stored,
+        acknowledged=first.acknowledged + second.acknowledged,
+        dead=first.dead + second.dead,
+        discarded=dict(Counter(first.discarded) + Counter(second.discarded)),
+        waiting=first.waiting + second.waiting,
+        unchecked=first.unchecked + second.unchecked,
+    )
+
+
+def text_lines(balances: Sequence[Balance]) -> list[str]:
+    """A table with aligned columns, or no lines if there is no subscription."""
+    if not balances:
+        return []
+    rows = _rows(balances)
+    columns = rows[0]
+    widths = [max(len(row[number]) for row in rows) for number in range(len(columns))]
+    lines = []
+    for row in rows:
+        cells = [
+            cell.rjust(width) if _is_numeric(column) else cell.ljust(width)
+            for column, cell, width in zip(columns, row, widths, strict=True)
+        ]
+        lines.append("  ".join(cells).rstrip())
+    return lines
+
+
+def html_table(balances: Sequence[Balance]) -> str:
+    """The same table as HTML, or "". Each cell has the class `number` or `text`."""
+    if not balances:
+        return ""
+    columns, *rows = _rows(balances)
+    classes = ["number" if _is_numeric(column) else "text" for column in columns]
+
+    def table_row(tag: str, cells: Sequence[str]) -> str:
+        elements = (
+            f'<{tag} class="{css_class}">{escape(cell)}</{tag}>'
+            for css_class, cell in zip(classes, cells, strict=True)
+        )
+        return f"<tr>{''.join(elements)}</tr>"
+
+    lines = [table_row("th", columns), *(table_row("td", row) for row in rows)]
+    return '<table class="balance">' + "\n".join(lines) + "</table>"
+
+
+def _is_numeric(column: str) -> bool:
+    return column not in {*_NAME_COLUMNS, _REASONS_COLUMN}
+
+
+def _queue_label(balance: Balance) -> str:
+    return balance.queue_name or f"id {balance.queue}"
+
+
+def _rows(balances: Sequence[Balance]) -> list[list[str]]:
+    """The headings, and a row for each balance. A rare column is left out if it would be empty."""
+    cells = [_cells(balance) for balance in balances]
+    rare = ("unchecked", "unexplained", _REASONS_COLUMN)
+    used = [column for column in rare if any(row[column] not in {"", "0"} for row in cells)]
+    columns = [*_NAME_COLUMNS, *_TERMS, *used]
+    return [columns, *([row[column] for column in columns] for row in cells)]
+
+
+def _cells(balance: Balance) -> dict[str, str]:
+    counts = balance.to_map() | {"discarded": sum(balance.discarded.values())}
+    reasons = (f"{reason} {count:,}" for reason, count in sorted(balance.discarded.items()))
+    return {
+        "queue": _queue_label(balance),
+        "subscription": balance.subscription,
+        **{term: f"{counts[term]:,}" for term in (*_TERMS, "unchecked", "unexplained")},
+        _REASONS_COLUMN: ", ".join(reasons),
+    }
