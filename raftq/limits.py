@@ -330,6 +330,8 @@ MAX_SHOWN_NESTING = 500
 """Levels of a stored value that the tools print. A deeper one is replaced by a note."""
 MAX_DECODED_VALUES = 20_000
 """Values in a field of a call or result that lists and the dashboard decode. They show the start of a larger one."""
+MAX_DECODED_BYTES = MIB
+"""Bytes of such a field that they decode."""
 MAX_SHOWN_NAME = 1_000
 """Characters of a task's name that the tools keep."""
 

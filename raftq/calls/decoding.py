@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from raftq.limits import KIB, MAX_DECODED_VALUES
+from raftq.limits import KIB, MAX_DECODED_BYTES, MAX_DECODED_VALUES
 
 Record = TypeVar("Record")
 
@@ -41,6 +41,11 @@ def decoded_bytes(body: bytes) -> int:
     return len(body) + _VALUE_BYTES * min(values_in(body), MAX_DECODED_VALUES)
 
 
+def whole_decoded_bytes(body: bytes) -> int:
+    """Estimate the memory of a record that is not abridged."""
+    return len(body) + _VALUE_BYTES * values_in(body)
+
+
 def check_value_count(body: bytes, max_values: int) -> None:
     """Refuse a record that may have more values than its kind ever has. Raises: ValueError."""
     if len(body) > max_values and values_in(body) > max_values:
@@ -59,12 +64,19 @@ def decode_record(body: bytes, kind: type[Record], *, max_values: int | None) ->
         raise ValueError("it is nested too deeply") from None
 
 
+def is_large(body: bytes) -> bool:
+    """Return whether `abridged` may leave something out of this record."""
+    if len(body) > MAX_DECODED_BYTES:
+        return True
+    return len(body) > MAX_DECODED_VALUES and values_in(body) > MAX_DECODED_VALUES
+
+
 def abridged(body: bytes, kind: type[msgspec.Struct]) -> bytes:
     """Return a record that is cheap to decode as a `kind`. Raises: ValueError.
 
-    A field with too many values keeps its JSON type, and holds only the start of its text.
+    A field with too many values or bytes keeps its JSON type, and holds only the start of its text.
     """
-    if len(body) <= MAX_DECODED_VALUES or values_in(body) <= MAX_DECODED_VALUES:
+    if not is_large(body):
         return body
     fields = (
         b'"%s":%s' % (name.encode(), _abridged_field(text))
@@ -73,15 +85,18 @@ def abridged(body: bytes, kind: type[msgspec.Struct]) -> bytes:
     return b"{%s}" % b",".join(fields)
 
 
-def _abridged_field(text: bytes) -> bytes:
-    if not _CONTAINER.match(text) or values_in(text) <= MAX_DECODED_VALUES:
-        return text
-    start = text[:_START_BYTES].decode(errors="replace") + "..."
-    stand_in = [f"{TOO_LARGE} {start}"] if text.startswith(b"[") else {TOO_LARGE: start}
-    return json.dumps(stand_in).encode()
+def _abridged_field(text: memoryview) -> bytes:
+    if len(text) <= MAX_DECODED_BYTES:
+        whole = bytes(text)
+        if not _CONTAINER.match(whole) or values_in(whole) <= MAX_DECODED_VALUES:
+            return whole
+    start = str(text[:_START_BYTES], errors="replace") + "..."
+    note = f"{TOO_LARGE} {start}"
+    stand_ins = {"[": [note], "{": {TOO_LARGE: start}}
+    return json.dumps(stand_ins.get(start[0], note)).encode()
 
 
-def _field_texts(body: bytes, kind: type[msgspec.Struct]) -> dict[str, bytes]:
+def _field_texts(body: bytes, kind: type[msgspec.Struct]) -> dict[str, memoryview]:
     """Split a record into the JSON texts of the fields that `kind` has. Raises: ValueError."""
     strict = body
     for loose_spelling, strict_spelling in _STRICT_SPELLINGS:
@@ -94,7 +109,7 @@ def _field_texts(body: bytes, kind: type[msgspec.Struct]) -> dict[str, bytes]:
     for name, raw in msgspec.structs.asdict(fields).items():
         if raw:  # Its place in `strict` is also its place in the body, which has the true text.
             start = strict.find(raw)
-            texts[name] = body[start : start + len(raw)]
+            texts[name] = memoryview(body)[start : start + len(raw)]
     return texts
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftq.calls.decoding import abridged, decode_record, values_in
+from raftq.calls.decoding import abridged, decode_record, is_large
 from raftq.calls.format import Call, MalformedTask, decode
 from raftq.endings import DELIVERY_LIMIT, REJECTED
 from raftq.limits import MAX_DECODED_VALUES, MAX_SHOWN_NAME
@@ -40,7 +40,7 @@ _CELERY_HEAD: Final = msgspec.json.Decoder(_CeleryHead)
 def call_in(body: bytes) -> Call | None:
     """Return the call that a worker would find in a decrypted body, if any, within the tools' bounds.
 
-    Very many arguments are abridged, a very long name is cut, and an impossible step of a flow is left out.
+    Very many or very large arguments are abridged, a very long name is cut, and an impossible step of a flow is left out.
     """
     if b'"task"' not in body:
         return None
@@ -62,7 +62,7 @@ def begins_like_call(body: bytes) -> bool:
 
 def with_all_arguments(call: Call, body: bytes) -> Call:
     """Undo the abridging of `call_in`, for a command that prints one call at a time."""
-    if values_in(body) > MAX_DECODED_VALUES:
+    if is_large(body):
         with suppress(MalformedTask):
             whole = decode(body)
             return msgspec.structs.replace(call, args=whole.args, kwargs=whole.kwargs)

@@ -97,6 +97,11 @@ class JobListing:
         is_large = self.max_bytes is not None and self.body_bytes >= self.max_bytes
         return is_large or len(self.jobs) == limit
 
+    def start_next_page(self) -> None:
+        """Forget the jobs, so that `JobScan.fill` has room to continue."""
+        self.jobs = []
+        self.body_bytes = 0
+
 
 def legs_of(messages: MessageWalker, states: Collection[str]) -> list[ScanLeg]:
     """Return the legs that find a queue's own messages in these states, the failing ones first."""

@@ -9,16 +9,16 @@ Rules:
 
 import math
 from bisect import bisect_left
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import Final
+from typing import Final, Generic, Protocol, TypeVar
 
 from raftq.calls.decoding import decoded_bytes
 from raftq.calls.reading import call_in
 from raftq.calls.scan import JobScan
-from raftq.calls.seen import SeenJob
+from raftq.calls.seen import MessageLocation, SeenJob
 from raftq.client.browse import PAGE_BYTES
 from raftq.client.message import detach
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
@@ -30,6 +30,20 @@ _STEP_MESSAGES_MAX: Final = 2_000
 _STEP_BYTES_MAX: Final = 2 * PAGE_BYTES
 _SHARED_BATCH_BYTES_MAX: Final = 64 * KIB
 """A message may keep a batch of this size during a step, because detaching each is slow."""
+
+
+class ListedJob(Protocol):
+    """What a list of successes needs to know of a job. `SeenJob` describes each."""
+
+    @property
+    def place(self) -> MessageLocation: ...
+    @property
+    def enqueued_at(self) -> float: ...
+    @property
+    def kept_bytes(self) -> int: ...
+
+
+Kept = TypeVar("Kept", bound=ListedJob)
 
 
 @dataclass(slots=True)
@@ -164,18 +178,20 @@ def _last(rows: list[MessageStateRange], count: int) -> list[MessageStateRange]:
     return taken[::-1]
 
 
-def newest_first(job: SeenJob) -> tuple[float, int]:
+def newest_first(job: ListedJob) -> tuple[float, int]:
     """Return the sort key of a success."""
     return -job.enqueued_at, -job.place.offset
 
 
 @dataclass(slots=True)
-class SuccessList:
+class SuccessList(Generic[Kept]):
     """A queue's newest successes. It stays valid if `fill` is cancelled."""
 
     search: SuccessSearch
     limit: int | None
-    jobs: list[SeenJob] = field(default_factory=list)
+    keep: Callable[[SeenJob], Kept]
+    """Returns what the list keeps of a job."""
+    jobs: list[Kept] = field(default_factory=list)
     max_bytes: float = math.inf
     """A list with a limit is also full once its jobs take this much memory."""
     _left_out: dict[int, int] = field(default_factory=dict)
@@ -211,7 +227,7 @@ class SuccessList:
         search = self.search
         async with aclosing(search.steps()) as steps:
             async for jobs in steps:
-                self.jobs += jobs
+                self.jobs += map(self.keep, jobs)
                 if self.limit is not None:
                     self._keep_newest(self.limit)
                 if self.is_full and self.jobs[-1].enqueued_at >= search.unread_until:

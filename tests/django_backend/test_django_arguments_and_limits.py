@@ -13,9 +13,10 @@ from support.waiting import until
 
 import raftq
 from raftq.contrib.django import declared
-from raftq.contrib.django.api import base
+from raftq.contrib.django.api import InvalidTask, base
 from raftq.contrib.django.task_options import TaskOptions
 from raftq.contrib.django.time_limits import call_within
+from raftq.limits import MAX_NESTING
 from raftq.worker.control import JobControl
 from raftq.worker.soft_limits import SoftLimit
 
@@ -141,6 +142,24 @@ def test_a_call_that_only_lacks_an_argument_fails_at_once(configured, client, qu
         decorated.enqueue(tenant="acme")
         until(lambda: worker.stats.failed == 4 or "waits for another worker" in caplog.text)
     assert client.describe_queue(queue).dead == 4
+
+
+@base.task
+def echo(value):
+    calls.put(value)
+    return value
+
+
+def test_the_deepest_argument_runs_and_a_deeper_one_is_refused(configured):
+    value = None
+    for _ in range(MAX_NESTING):
+        value = {"a": value}
+    with configured(), working() as worker:
+        echo.enqueue(value)
+        assert called() == value
+        until(lambda: worker.stats.succeeded)
+        with pytest.raises(InvalidTask, match="nested too deeply"):
+            echo.enqueue([value])
 
 
 def test_a_plain_task_is_interrupted_and_keeps_its_own_alarm(caplog):

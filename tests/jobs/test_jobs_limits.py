@@ -1,7 +1,12 @@
 """Values at and beyond the limits on nesting and size."""
 
+import importlib
+import io
 import json
+import subprocess
+import sys
 import tracemalloc
+from contextlib import closing, redirect_stdout
 from dataclasses import dataclass
 
 import jobs_world as world
@@ -162,3 +167,66 @@ def test_a_list_counts_the_calls_that_it_cannot_read_and_shows_the_others(
     assert last.startswith(f"'{queue}:0:3:$(touch x)' ")
     assert "too large to show" in last
     assert "2 of the messages cannot be decrypted or decoded" in result.stderr
+
+
+class Discarding(io.TextIOBase):
+    """Standard output that keeps only the length of each line."""
+
+    def __init__(self):
+        self.lengths = []
+
+    def write(self, text):
+        self.lengths.append(len(text))
+        return len(text)
+
+
+@pytest.mark.parametrize("options", [[], ["--json"], ["--state", "succeeded", "--json"]], ids=str)
+def test_a_list_without_a_limit_does_not_keep_its_messages(cluster, client, prefix, options):
+    queue, count = f"{prefix}default", 200
+    client.create_queue(queue, partitions=1, compression="zstd")
+    for number in range(count):
+        client.send(queue, encode(Call(task="echo", id=str(number), args=["x" * 1_000_000])))
+    for _ in range(count if "succeeded" in options else 0):
+        [message] = client.receive(queue, max_messages=1, wait=30)
+        message.ack()
+    words = ["job", "list", queue, "--limit", "0", "--url", cluster.url, *options]
+    tracemalloc.start()
+    try:
+        with redirect_stdout(Discarding()) as output:
+            command_line(words, standalone_mode=False)
+        assert tracemalloc.get_traced_memory()[1] < 120 * MIB
+    finally:
+        tracemalloc.stop()
+    assert len(output.lengths) == count
+    assert (min(output.lengths) > 1_000_000) == ("--json" in options)
+
+
+_MODELS = """
+import pydantic
+from raftq.jobs import Jobs
+
+jobs = Jobs({url!r}, queue_prefix={prefix!r})
+
+class Node(pydantic.BaseModel):
+    next: "Node | None" = None
+
+@jobs.task(name="echo", keep_result=True, delivery_limit=1)
+def echo(value: Node) -> Node:
+    return value
+"""
+
+
+def test_the_deepest_model_passes_a_worker_with_processes(cluster, prefix, tmp_path, monkeypatch):
+    (tmp_path / "deep_models.py").write_text(_MODELS.format(url=cluster.url, prefix=prefix))
+    monkeypatch.syspath_prepend(tmp_path)
+    app = importlib.import_module("deep_models")
+    value = nested(MAX_NESTING, lambda inner: app.Node(next=inner))
+    words = [sys.executable, "-m", "raftq", "worker", "--app=deep_models:jobs", "--processes=2"]
+    with closing(app.jobs), subprocess.Popen(words, cwd=tmp_path) as worker:
+        try:
+            result = app.echo.enqueue(value).result(timeout=120)
+            with pytest.raises(InvalidCall):
+                app.echo.enqueue(app.Node(next=value))
+        finally:
+            worker.terminate()
+    assert result.model_dump_json() == value.model_dump_json()

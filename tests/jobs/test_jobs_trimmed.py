@@ -40,7 +40,7 @@ def test_successes_end_where_the_log_does_and_omit_deleted_keys():
             await client.ack(await client.receive("q"))
         await client.trim("q", before=2)
         await client.delete_key("q", b"3")
-        found = SuccessList(SuccessSearch(JobScan(client), "q"), None)
+        found = SuccessList(SuccessSearch(JobScan(client), "q"), None, keep=lambda job: job)
         await found.fill()
         assert [job.call.args for job in found.jobs] == [[4], [2]]
         assert (found.since, found.next_ends) == (found.jobs[-1].enqueued_at, None)

@@ -12,11 +12,12 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.calls.flows.overview import listed_arguments
+from raftq.calls.finding import JobFinder
+from raftq.calls.ids import JobId
 from raftq.calls.job_queues import lacks_worker, may_have_successes, may_hold_messages
 from raftq.calls.scan import FOREIGN_MAX, JobListing, JobScan, JobSelection
 from raftq.calls.schedules import SeenSchedule
-from raftq.calls.seen import LISTED_STATES, STATES, SeenJob
+from raftq.calls.seen import LISTED_STATES, STATES
 from raftq.calls.successes import SuccessList, SuccessSearch, newest_first
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions, choice
@@ -28,18 +29,18 @@ from raftq.cli.messages.job_options import (
     chosen_queues,
     suggest_task,
 )
-from raftq.cli.messages.job_output import job_map, no_worker_text, shortened
+from raftq.cli.messages.job_output import no_worker_text
+from raftq.cli.messages.job_rows import JobRow, RowMaker, read_arguments
 from raftq.cli.messages.job_schedules import find_schedules, print_schedules
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.errors import AccessDenied, RaftqError
 from raftq.limits import MIB
-from raftq.text.commands import quoted
 
 SEARCHED_MAX: Final = 500_000
 """Succeeded jobs are looked for among this many of a queue's finished messages."""
-LISTED_BYTES_MAX: Final = 1024 * MIB
-"""A list with a limit ends once one queue's jobs take this much memory, because a few compressed bytes can."""
+_PAGE_BYTES: Final = 16 * MIB
+"""Unfinished jobs are turned into rows once their messages take this much memory."""
 _ALIASES: Final = {"delayed": "scheduled", "in_flight": "running", "acked": "succeeded"}
 """The names that `raftq queue status` has for these states."""
 
@@ -75,22 +76,23 @@ def list_jobs(
         task=task,
         state=state and _ALIASES.get(state, state),
         limit=limit or None,
+        rows=RowMaker(as_json=as_json),
     )
 
     async def read(client: AsyncClient) -> list[SeenSchedule]:
         queues = await chosen_queues(client, found.name, found.warnings)
         await found.read(JobScan(client), queues)
+        if as_json:
+            await found.print_as_json(JobFinder(client))
         if found.name or task or state or as_json:
             return []
         return await find_schedules(client, queues, found.warnings)
 
     schedules = with_client(servers, read)
-    if as_json:
+    if found.jobs and not as_json:
         for job in found.jobs:
-            print_json(job_map(job))
-    elif found.jobs:
-        _print_jobs(found.jobs)
-    else:
+            print_text(job.line)
+    elif not as_json:
         subject = f"{found.name} has" if found.name else "found"
         print_text(f"{subject} no {'such' if task or state else 'unfinished or dead'} jobs")
     if schedules:
@@ -111,8 +113,9 @@ class _JobList:
     task: str | None
     state: str | None
     limit: int | None
-    jobs: list[SeenJob] = field(default_factory=list)
-    searched: list[SuccessList] = field(default_factory=list)
+    rows: RowMaker
+    jobs: list[JobRow] = field(default_factory=list)
+    searched: list[SuccessList[JobRow]] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     seen_tasks: set[str] = field(default_factory=set)
     has_more: bool = False
@@ -142,6 +145,15 @@ class _JobList:
         if self.has_more:
             self.warnings.append(f"these are the first {len(self.jobs)}; --limit 0 lists all")
 
+    async def print_as_json(self, finder: JobFinder) -> None:
+        """Print the jobs, with only one job's large arguments in memory at a time. Raises: RaftqError."""
+        for job in self.jobs:
+            assert job.fields is not None
+            arguments = await read_arguments(finder, job)
+            if arguments is None:
+                self.warnings.append(f"the arguments of {job.id} have left the log meanwhile")
+            print_json(job.fields | (arguments or {}))
+
     def _keep_first(self) -> None:
         """Sort the jobs, and drop those beyond the limit."""
         if self.state == "succeeded":
@@ -166,14 +178,17 @@ class _JobList:
         if not self.name and not may_hold_messages(queue):
             return set()
         selection = JobSelection(queue.name, self.task, (self.state,) if self.state else STATES)
-        listing = JobListing(
-            max_bytes=self.limit and LISTED_BYTES_MAX, foreign_max=self._foreign_max
-        )
-        await scan.fill(
-            listing, await scan.legs(queue.name, selection.states), selection, self.limit
-        )
+        listing = JobListing(max_bytes=_PAGE_BYTES, foreign_max=self._foreign_max)
+        legs = await scan.legs(queue.name, selection.states)
+        rows: dict[JobId, JobRow] = {}  # A job that changes its state can be on two pages.
+        while True:
+            await scan.fill(listing, legs, selection, self.limit and self.limit - len(rows))
+            rows |= {job.id: self.rows.row_of(job) for job in listing.jobs if job.id not in rows}
+            if listing.next is None or not listing.jobs or len(rows) == self.limit:
+                break
+            listing.start_next_page()
         self._check_readable(queue.name, readable=listing.examined, unreadable=listing.unreadable)
-        self.jobs += listing.jobs
+        self.jobs += rows.values()
         if listing.next is not None and listing.seen_tasks:  # `next` is set if it stopped early.
             self.has_more = True
         elif listing.next is not None:
@@ -185,7 +200,7 @@ class _JobList:
         if not self.name and not may_have_successes(queue):
             return set()
         search = SuccessSearch(scan, queue.name, self.task)
-        found = SuccessList(search, self.limit, max_bytes=LISTED_BYTES_MAX)
+        found = SuccessList(search, self.limit, keep=self.rows.row_of)
         messages_max = math.inf if self.limit is None else SEARCHED_MAX
         await found.fill(messages_max, min(messages_max, self._foreign_max))
         readable = search.examined - search.unreadable
@@ -222,7 +237,7 @@ class _JobList:
             )
 
 
-def _print_search_range(found: SuccessList, shown: list[SeenJob], *, as_json: bool) -> None:
+def _print_search_range(found: SuccessList[JobRow], shown: list[JobRow], *, as_json: bool) -> None:
     """Say how far back the search went. With JSON, standard output has only jobs."""
     queue = found.search.queue
     # `next_ends` is where a longer search would continue.
@@ -239,22 +254,3 @@ def _print_search_range(found: SuccessList, shown: list[SeenJob], *, as_json: bo
         sys.stderr.write(json.dumps(fields) + "\n")
     else:
         print_text(text)
-
-
-def _print_jobs(jobs: list[SeenJob]) -> None:
-    """Print one line per job. A table would fold the ids on a terminal, so that they could not be copied."""
-    for job in jobs:
-        parts = [
-            quoted(
-                str(job.id)
-            ),  # Its sender chose the last part, and users paste it into commands.
-            f"{job.state:9}",
-            f"{job.call.task}({shortened(listed_arguments(job))})",
-        ]
-        if job.due:
-            parts.append(f"due {iso(job.due)}")
-        if job.state == "succeeded":
-            parts.append(f"enqueued {iso(job.enqueued_at)}")
-        if job.state in {"dead", "retrying"}:
-            parts.append(shortened(": ".join(filter(None, (job.cause, job.detail.error)))))
-        print_text("  ".join(parts))

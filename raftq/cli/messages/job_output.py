@@ -26,16 +26,23 @@ def no_worker_text(queue: str) -> str:
     return f"the queue {queue} has no worker, so none of its jobs runs"
 
 
-def job_map(job: SeenJob) -> dict[str, Any]:
+def arguments_map(job: SeenJob) -> dict[str, Any]:
     call = with_all_arguments(job.call, job.held.message.body)
+    return {
+        "args": strict_json(call.args),
+        "kwargs": strict_json(call.kwargs),
+        "argument_names": argument_names(call),
+    }
+
+
+def job_map(job: SeenJob, arguments: dict[str, Any] | None = None) -> dict[str, Any]:
+    """Return a job as JSON. `arguments` replaces the fields of `arguments_map`."""
     return {
         "id": str(job.id),
         "call_id": job.call_id,
         **job.place._asdict(),
         "task": job.call.task,
-        "args": strict_json(call.args),
-        "kwargs": strict_json(call.kwargs),
-        "argument_names": argument_names(call),
+        **(arguments or arguments_map(job)),
         "state": job.state,
         "message_state": job.detail.state,
         "reason": job.detail.reason,

@@ -77,7 +77,7 @@ async def _successes(scan: JobScan, selection: JobSelection, params: Params) -> 
         raise InvalidArgument("below is a list of offsets, such as 17.40")
     ends = dict(enumerate(map(int, below.split(".")))) if below else {}
     search = SuccessSearch(scan, selection.queue, selection.task, ends)
-    found = SuccessList(search, JOBS_PER_PAGE, max_bytes=PAGE_BYTES)
+    found = SuccessList(search, JOBS_PER_PAGE, keep=lambda job: job, max_bytes=PAGE_BYTES)
     with suppress(TimeoutError):
         async with asyncio.timeout(_LIST_SECONDS):
             await found.fill()
