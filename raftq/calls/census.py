@@ -37,7 +37,7 @@ _FINISHED_FOREIGN_MAX: Final = 500
 This is lower than `FOREIGN_MAX`, the same limit for unfinished ones, because every queue in use has some."""
 _REQUESTS_MAX: Final = 8
 _WALKS_MAX: Final = 12
-"""This bounds memory: each walk keeps the batches of its last read while it waits to send a request."""
+"""This bounds memory: each walk keeps a page of states while it waits to send a request."""
 _VARYING: Final = re.compile(r"\b[0-9a-f-]{8,}\b|\d+")
 """Errors that differ only in ids and numbers count as one."""
 

@@ -19,7 +19,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, Self
 
-from raftq.batch import Batch, read_header, unpacked_bytes
+from raftq.batch import Batch, read_header
 from raftq.batch.returned import addressee_of
 from raftq.client.client import BaseClient
 from raftq.client.compat import older_nodes
@@ -29,6 +29,7 @@ from raftq.client.ports import SECOND_US
 from raftq.client.producing.outgoing import SentBatch, stored_batch
 from raftq.client.producing.receipts import Receipt, receipt_at
 from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets, OffsetSet, united
+from raftq.client.reading.budget import make_room, size_when_read
 from raftq.client.reading.partition import reader_target
 from raftq.client.reading.requests import QueueReads
 from raftq.client.results import DEFAULT_SUBSCRIPTION, Attempt
@@ -302,7 +303,7 @@ class MessageWalker:
                     yield step
             # A read can go beyond the rows, and the caller's next page may want those messages.
             yield LazyWalkStep(
-                self._decode(parts, decrypt), min(stop, rows[-1].stop), fetched_bytes
+                self._decode(_drained(parts), decrypt), min(stop, rows[-1].stop), fetched_bytes
             )
             await asyncio.sleep(0)
 
@@ -330,7 +331,7 @@ class MessageWalker:
             _take_below(pending, stored.base_offset)
             rows = _without(absent, _take_below(pending, stop))
             parts.extend(_BatchPart(stored, row) for row in rows)
-            unpacked += _size_when_read(stored)
+            unpacked += size_when_read(stored.data)
             is_full = unpacked >= _STEP_BYTES or stop >= first.start + _STEP_OFFSETS
             if stop < batch_stop or is_full:
                 break
@@ -376,8 +377,9 @@ class MessageWalker:
                 stored_at = Micros(max(min(read_header(data).base_time, letter["died_at"]), 0))
                 base_offset = Offset(offset - letter["position"])
                 stored = StoredBatch(partition, base_offset, stored_at, data)
-                unpacked += _size_when_read(stored)
+                unpacked += size_when_read(stored.data)
                 parts.append(_BatchPart(stored, dead._replace(start=offset, stop=offset + 1)))
+        await make_room(unpacked)
         return parts
 
     def _decode(
@@ -498,10 +500,10 @@ class MessageWalker:
         return rows
 
 
-def _size_when_read(stored: StoredBatch) -> int:
-    with suppress(ProtocolError):  # It is then reported as unreadable.
-        return unpacked_bytes(stored.data)
-    return len(stored.data)
+def _drained(parts: deque[_BatchPart]) -> Iterator[_BatchPart]:
+    """Yield and remove the parts, so that a walk that waits for its caller keeps no batch."""
+    while parts:
+        yield parts.popleft()
 
 
 def _collected(step: LazyWalkStep) -> WalkStep:

@@ -10,5 +10,5 @@ duplicates.py          how a reader applies those records
 pages.py               short pages of a log, for callers that keep a position and no reader
 by_key.py              the messages of one key, for `read_key` and `delete_key`
 key_pages.py           lets concurrent calls of `read_key` share a request
-budget.py              the bound that a gateway sets on what one `read_key` collects
+budget.py              the bounds that a gateway sets on the reads for one page
 """

@@ -138,6 +138,8 @@ class KeyRead(Generic[AnyMessage]):
                 read.messages = [message for message in read.messages if message.offset >= first]
                 read.is_outdated = page["version"] != read.version
             for row in page["batches"]:
+                _, _, data, _ = row
+                await budget.make_room_for(data)
                 for message in self._unpack(info, partition, row):
                     budget.charge(message)
                     read.messages.append(message)

@@ -31,6 +31,7 @@ from raftq.client.reading.absent import (
     may_remove,
     united,
 )
+from raftq.client.reading.budget import read_allowance
 from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
@@ -156,9 +157,12 @@ class QueueReads:
                 del skipped_ranges[partition]
             return reading.decode_batches(frame.body)
 
-        return await self._once_open(
-            partial(router.with_retries, attempt, self._seconds, group=group, deadline=deadline)
+        retried = partial(
+            router.with_retries, attempt, self._seconds, group=group, deadline=deadline
         )
+        if allowance := read_allowance.get():
+            return await allowance.read(partial(self._once_open, retried))
+        return await self._once_open(retried)
 
     def deadline(self) -> RetryDeadline:
         return self._router.deadline(self._seconds)

@@ -42,7 +42,7 @@ from raftq.client.consuming.leases import Lease
 from raftq.client.sharing import LINGER_SECONDS
 from raftq.errors import RaftqError
 from raftq.gateway.federation import GatewayClient, GatewayLeaseSource, lease_source
-from raftq.gateway.memory import MemoryClaim, MemoryOwner, overloaded
+from raftq.gateway.memory import SMALL_BYTES, MemoryClaim, MemoryOwner, overloaded
 from raftq.gateway.sqs.subscriptions import SqsSubscription
 from raftq.limits import DEFAULT_MESSAGE_BYTES, MAX_RECEIVE_BYTES, MIB
 from raftq.observability.logs import logger
@@ -56,6 +56,9 @@ _RECOUNT_SECONDS: Final = 0.5
 _CLOSING_SECONDS: Final = 1.0
 _MEMORY_WAIT_SECONDS: Final = 5.0
 _UNKNOWN_FETCH_BYTES: Final = 2 * MIB
+_ESCAPED: Final = bytes(set(range(32)) - set(b"\t\n")) + b"&<>"
+_ESCAPE_BYTES: Final = 5
+"""What JSON or XML adds, at most, to each of those characters."""
 _REMEMBERED_QUEUES_MAX: Final = 1_000
 
 _Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
@@ -95,9 +98,13 @@ class _FetchSizes:
 
 
 def _size_of(leases: list[Lease]) -> int:
+    """Estimate the size of a response with these messages."""
     size = 0
     for lease in leases:
-        size += len(lease.message.body)
+        body = lease.message.body
+        size += len(body)
+        if len(body) > SMALL_BYTES:  # Smaller ones cannot add much, and counting takes time.
+            size += _ESCAPE_BYTES * (len(body) - len(body.translate(None, _ESCAPED)))
         for value in lease.message.headers.values():
             if isinstance(value, str | bytes):
                 size += len(value)

@@ -4,6 +4,7 @@
     sessions        a client with the visitor's own credentials
     visit           the context of one request, including the gateway's SQS operations
     forms           parameters and CSRF protection
+    page_memory     the memory in which pages read messages
     rendering       templates and security headers
 
     pages           the queue list, a queue's overview and the cluster

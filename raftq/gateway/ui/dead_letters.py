@@ -9,6 +9,7 @@ from urllib.parse import parse_qsl
 
 from raftq.calls.member_errors import with_member_errors
 from raftq.client.browse import PAGE_BYTES, PeekedMessage, SearchPosition
+from raftq.client.reading.budget import make_room
 from raftq.client.results import DEFAULT_SUBSCRIPTION, DeadLetter
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.gateway.sqs.moves import HISTORY
@@ -16,7 +17,6 @@ from raftq.gateway.ui import pages, single_redrive
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
-from raftq.limits import DEFAULT_MESSAGE_BYTES
 
 
 async def page(visit: Visit, params: Params) -> Context:
@@ -29,8 +29,7 @@ async def page(visit: Visit, params: Params) -> Context:
     first, after = integer(params, "partition") or 0, integer(params, "after")
     description = await client.describe_queue(name, subscription=subscription)
     letters: list[DeadLetter] = []
-    largest = description.config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES)
-    step = min(max(PAGE_BYTES // largest, 1), pages.MESSAGES_PER_PAGE + 1)
+    # One at a time, because letters can be larger than the queue's present `max_message_bytes`.
     for row in sorted(description.partitions, key=lambda row: row.partition)[first:]:
         counts = row.subscriptions.get(subscription)
         offset = after if row.partition == first else None
@@ -40,11 +39,12 @@ async def page(visit: Visit, params: Params) -> Context:
                 subscription=subscription,
                 partition=row.partition,
                 after_offset=offset,
-                limit=step,
+                limit=1,
             )
-            letters += found
-            if len(found) < step:
+            if not found:
                 break
+            letters += found
+            await make_room(len(found[0].body))
             offset = found[-1].offset
     size = _page_length(letters)
     return context | {

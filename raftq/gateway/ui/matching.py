@@ -5,10 +5,15 @@ It ignores letter case, and also looks inside JSON escapes.
 
 import json
 import re
+from collections.abc import Iterator
+from itertools import chain
 from typing import Final
 
 from raftq.client.message import BaseMessage
+from raftq.limits import KIB
 
+_WINDOW_BYTES: Final = 512 * KIB
+_OVERLAP_BYTES: Final = 128 * KIB
 _ESCAPE_LEVELS: Final = 2
 """An envelope, such as that of SNS, holds JSON in a JSON string."""
 _NO_ESCAPE: Final = re.compile(r"\\(?![/bfnrt]|u[0-9a-fA-F]{4})")
@@ -19,9 +24,19 @@ def folded(text: str) -> str:
     return text.casefold().replace("\r\n", " ").replace("\n", " ").replace("\t", " ")
 
 
+def _windows(body: bytes) -> Iterator[bytes]:
+    """Yield overlapping parts of a body, because folded text can take a dozen times its size."""
+    for start in range(0, len(body), _WINDOW_BYTES):
+        yield body[start : start + _WINDOW_BYTES + _OVERLAP_BYTES]
+
+
 def contains(message: BaseMessage, wanted: str) -> bool:
     """Whether the body, the key or a header has the `folded` text, as stored or as JSON means it."""
-    for part in (message.body, message.key, *message.headers, *message.headers.values()):
+    if not wanted:
+        return True
+    for part in chain(
+        _windows(message.body), (message.key, *message.headers, *message.headers.values())
+    ):
         if part is None:
             continue
         text = part.decode(errors="replace") if isinstance(part, bytes) else str(part)

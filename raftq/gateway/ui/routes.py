@@ -6,7 +6,7 @@ Every POST passes the CSRF check, and no GET changes anything.
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -20,8 +20,6 @@ from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from raftq.client.encryption import Keyring
-from raftq.client.reading.budget import key_history_bytes_max
-from raftq.client.variables import ContextAssignment
 from raftq.env.entropy import RealEntropy
 from raftq.errors import (
     AccessDenied,
@@ -40,7 +38,6 @@ from raftq.errors import (
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.memory import (
     GatewayMemory,
-    MemoryBudget,
     MemoryClaim,
     MemoryOwner,
     counted,
@@ -68,11 +65,11 @@ from raftq.gateway.ui.forms import (
     return_path,
 )
 from raftq.gateway.ui.history import ReplayLimiter
+from raftq.gateway.ui.page_memory import PageMemory
 from raftq.gateway.ui.rendering import SECURITY_HEADERS, render
 from raftq.gateway.ui.sampler import StatsSampler
 from raftq.gateway.ui.sessions import SESSION_SECONDS, VisitorSessions
 from raftq.gateway.ui.visit import Context, Params, SecretPage, Visit, visit_of
-from raftq.limits import MIB
 from raftq.task_groups import cancel_all
 
 # `Params` are the fields of the URL or form. A `Visit` is one request, with the visitor's user and client.
@@ -117,11 +114,6 @@ _DONE: Final = {
 _DASHBOARD: Final = MemoryOwner(user="/ui", queue="/ui")
 """All visitors together count as one user with one queue in the memory for forms and responses."""
 _READS_MESSAGES: Final = frozenset({"messages", "dead", "jobs", "job_list", "job"})
-_READING_BYTES: Final = 12 * MIB
-"""What a page with one of these templates reserves while it reads. Three fit at once, two of them of one user."""
-_HISTORY_BYTES_MAX: Final = 20 * MIB
-"""The most that is read of one job's results or one flow's journal. The largest message fits."""
-_MEMORY_WAIT_SECONDS: Final = 15.0
 
 
 class _DashboardPage(NamedTuple):
@@ -150,7 +142,7 @@ class Dashboard:
         self._prefix = settings.public_path
         self._clients = clients
         self._memory = memory or GatewayMemory()
-        self._reading = MemoryBudget(3 * _READING_BYTES)
+        self._reading = PageMemory()
         self._sessions = VisitorSessions(clients)
         self._keyring = Keyring(settings.encryption_keys, RealEntropy())
         self._sampler = StatsSampler(clients, shared_directory)  # Records the charts' figures.
@@ -298,18 +290,11 @@ class Dashboard:
                 spawn=self._spawn,
             )
 
-    @asynccontextmanager
-    async def _reserving_memory(self, page: _DashboardPage, visit: Visit) -> AsyncIterator[None]:
-        """Wait for the memory in which the page reads messages, if it does. Raises: Busy."""
-        claim = MemoryClaim(self._reading, MemoryOwner(visit.user.name, _DASHBOARD.queue))
-        size = _READING_BYTES if page.template in _READS_MESSAGES else 0
-        try:
-            if not await self._reading.reserve(claim, size, seconds=_MEMORY_WAIT_SECONDS):
-                raise overloaded()
-            with ContextAssignment(key_history_bytes_max, _HISTORY_BYTES_MAX):
-                yield
-        finally:
-            claim.release()
+    def _reserving_memory(
+        self, page: _DashboardPage, visit: Visit
+    ) -> AbstractAsyncContextManager[None]:
+        reads_messages = page.template in _READS_MESSAGES
+        return self._reading.reserved(visit.user.name, reads_messages=reads_messages)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
@@ -322,8 +307,8 @@ class Dashboard:
             self._reserving_memory(page, visit),
         ):
             context = await page.load(visit, params)
-        context["done"] = _DONE.get(params.get("done", ""))
-        return self._html(request, page.template, context, 400 if "error" in context else 200)
+            context["done"] = _DONE.get(params.get("done", ""))
+            return self._html(request, page.template, context, 400 if "error" in context else 200)
 
     async def _act(
         self, act: _Action, form: _DashboardPage, request: Request, params: Params
