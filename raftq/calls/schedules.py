@@ -47,9 +47,6 @@ NO_WORKER: Final = "no worker"
 REMOVED: Final = "removed"
 UNKNOWN: Final = "unknown"
 
-SCHEDULES_MAX: Final = 2_000
-"""The most that are read from one application's notes."""
-
 _SILENT_SECONDS: Final = 3 * HEARTBEAT_SECONDS
 """A worker without a note for this long is taken to be gone."""
 _NEWEST_MESSAGES: Final = 1_000
@@ -101,7 +98,9 @@ class SeenSchedule:
         return None
 
 
-def noted_schedules(notes: Sequence[StoredNote], now: float) -> list[SeenSchedule]:
+def noted_schedules(
+    notes: Sequence[StoredNote], now: float, limit: int | None = None
+) -> list[SeenSchedule]:
     """Return each schedule as the newest running worker has it, or else the newest of all."""
 
     def is_running(stored: StoredNote) -> bool:
@@ -115,7 +114,7 @@ def noted_schedules(notes: Sequence[StoredNote], now: float) -> list[SeenSchedul
         for schedule in stored.note.schedules
     }
     found = []
-    for schedule, stored, own in islice(newest.values(), SCHEDULES_MAX):
+    for schedule, stored, own in islice(newest.values(), limit):
         # A note after the other's start shows that both run, as in a rolling deploy.
         after = stored.written_at if is_running(stored) else stored.started_at
         state = ACTIVE if is_running(stored) else NO_WORKER
@@ -151,8 +150,10 @@ class ScheduleSearch:
     What it has found stays valid if a method is cancelled.
     """
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: AsyncClient, *, limit: int | None = None) -> None:
+        """`limit` is the most schedules that are read from one application's notes."""
         self.problems: list[str] = []
+        self._limit = limit
         self._client = client
         self._finder = JobFinder(client)
         self._found: dict[tuple[str, str], SeenSchedule] = {}
@@ -179,9 +180,9 @@ class ScheduleSearch:
     def _add(self, notes: list[StoredNote], queues: Mapping[str, QueueStats]) -> None:
         ticks = last_noted_ticks(notes)
         clock = self._client._router.outside.clock  # noqa: SLF001 - the client's own port.
-        schedules = noted_schedules(notes, clock.wall() / SECOND_US)
-        if len(schedules) == SCHEDULES_MAX:
-            self.problems.append(f"only {SCHEDULES_MAX:,} schedules of an application are shown")
+        schedules = noted_schedules(notes, clock.wall() / SECOND_US, self._limit)
+        if len(schedules) == self._limit:
+            self.problems.append(f"only {self._limit:,} schedules of an application are shown")
         for schedule in schedules:
             queue, _ = key = schedule.note.queue, schedule.note.name
             if queue in queues:

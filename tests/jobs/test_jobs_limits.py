@@ -10,12 +10,14 @@ from contextlib import closing, redirect_stdout
 from dataclasses import dataclass
 
 import jobs_world as world
+import msgspec
 import pytest
 from jobs_world import working
 from support.waiting import until
 from typer.testing import CliRunner
 
 from raftq.calls.format import Call, encode
+from raftq.calls.notes import ScheduleNote, WorkerNote
 from raftq.calls.reading import call_in, with_all_arguments
 from raftq.cli.main import app as command_line
 from raftq.errors import InvalidArgument, InvalidCall, JobFailed, MessageTooLarge
@@ -230,3 +232,28 @@ def test_the_deepest_model_passes_a_worker_with_processes(cluster, prefix, tmp_p
         finally:
             worker.terminate()
     assert result.model_dump_json() == value.model_dump_json()
+
+
+def test_the_command_lists_thousands_of_schedules(cluster, jobs, client, prefix):
+    jobs.task(name="echo")(echo).enqueue(1)
+    queue, log = f"{prefix}default", f"{prefix}raftq-schedules"
+    schedules = [
+        ScheduleNote(name=f"s{number}", queue=queue, task="echo", every=3_600)
+        for number in range(2_500)
+    ]
+    note = WorkerNote(worker="w", uptime_seconds=1, queues=[queue], schedules=schedules)
+    client.create_queue(log, partitions=1)
+    client.send(log, msgspec.json.encode(note))
+    assert len(shown(cluster, "schedules", queue, "--json").splitlines()) == len(schedules)
+
+
+def test_a_job_with_many_records_shows_its_last(cluster, jobs, client, prefix):
+    job = jobs.task(name="echo", keep_result=True)(echo).enqueue("last")
+    with working(jobs):
+        job.result(timeout=60)
+    log = f"{prefix}raftq-results"
+    [record] = client.reader(log, follow=False)
+    for _ in range(30):
+        client.send(log, record.body.replace(b"last", b"earlier"), key=record.key)
+    client.send(log, record.body, key=record.key)
+    assert json.loads(shown(cluster, "show", job.id, "--json"))["result"] == "last"

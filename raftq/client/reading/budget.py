@@ -73,7 +73,7 @@ class ReadAllowance:
 read_allowance: Final[ContextVar[ReadAllowance | None]] = ContextVar("allowance", default=None)
 
 
-def size_when_read(batch: bytes | memoryview) -> int:
+def size_when_read(batch: bytes | bytearray | memoryview) -> int:
     """Return a batch's size without compression."""
     with suppress(ProtocolError):  # It is then reported as unreadable.
         return unpacked_bytes(batch)
@@ -94,7 +94,7 @@ class HistoryBudget:
         self._allowance = read_allowance.get()
         self._used = 0
 
-    async def make_room_for(self, batch: bytes | memoryview) -> None:
+    async def make_room_for(self, batch: bytes | bytearray | memoryview) -> None:
         """Wait until the batch may be decoded, beside the messages so far. Raises: RaftqError."""
         if self._allowance is not None:
             await make_room(self._used + size_when_read(batch))

@@ -29,6 +29,7 @@ _FURTHER_MAX: Final = 500_000
 """The limit in place of `FINISHED_MAX` when the visitor asks to look further."""
 _FURTHER_SECONDS: Final = 10.0
 _SCHEDULES_SECONDS: Final = 3.0
+_SCHEDULES_MAX: Final = 2_000
 _QUICK_FINISHED_MAX: Final = 2_000
 _QUICK_QUEUES_MAX: Final = 20
 _QUICK_STEPS_MAX: Final = 500
@@ -126,7 +127,7 @@ async def _stats(visit: Visit, name: str) -> list[QueueStats]:
 
 
 async def _schedules(visit: Visit, readable: list[QueueStats], census: JobCensus) -> ScheduleSearch:
-    search = ScheduleSearch(visit.client)
+    search = ScheduleSearch(visit.client, limit=_SCHEDULES_MAX)
     queues = {each.name: each for each in readable}
     with_jobs = {queue for queue, _ in census.tasks}
     with_jobs.update(each.queue for each in census.successes.values() if each.seen_tasks)

@@ -35,7 +35,7 @@ class PageMemory:
         self._large = asyncio.Lock()
 
     @asynccontextmanager
-    async def reserved(self, user: str, *, reads_messages: bool) -> AsyncIterator[None]:
+    async def reserved(self, user: str | None, *, reads_messages: bool) -> AsyncIterator[None]:
         """Wait for a page's memory, and apply its bounds to the reads within the block. Raises: Busy."""
         claim = MemoryClaim(self._ordinary, MemoryOwner(user, "/ui"))
         size = PAGE_BYTES_MAX if reads_messages else 0
