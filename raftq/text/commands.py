@@ -36,6 +36,11 @@ def joined(words: Iterable[str]) -> str:
     return " ".join(map(quoted, words))
 
 
+def standalone(words: Iterable[str]) -> str:
+    """Like `joined`, for a command outside any message. It may keep backticks, so that `dash` runs it too."""
+    return " ".join(shlex.quote(word) if word.isprintable() else quoted(word) for word in words)
+
+
 def raftq_command(command: str, *names: str, options: Iterable[str] = ()) -> str:
     """Return a command of raftq. `command` is shell text, and `names` are its positional arguments."""
     if any(name.startswith("-") for name in names):

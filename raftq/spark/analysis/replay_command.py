@@ -30,7 +30,7 @@ from raftq.security.permissions import SEPARATOR
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Bucket, Stretch
 from raftq.spark.replay_names import RUN, TARGET_PLACEHOLDER
-from raftq.text.commands import joined
+from raftq.text.commands import standalone
 
 _PREFIX: Final = f"replay-{RUN}-"
 
@@ -112,7 +112,7 @@ def replay_command(
         words += ["--consumers", f"{name}={factor:.1f}".removesuffix(".0") + "x"]
     # The finding was drawn from whatever the archive has. The replay lists the same gaps.
     words += ["--allow-gaps", "--prefix", _PREFIX, "--to", TARGET_PLACEHOLDER]
-    return ReplayCommand(command=joined(words), reason=_reason(shortfalls, period))
+    return ReplayCommand(command=standalone(words), reason=_reason(shortfalls, period))
 
 
 def _shortfall(overload: Overload, slo_seconds: float) -> _CapacityShortfall | None:
