@@ -20,6 +20,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, TextIO
 
+from raftq.bench.brokers.processes import has_ended
 from raftq.client.ledger import digest_of, header_line
 from raftq.limits import SEGMENT_BYTES_MAX, SNAPSHOT_EVERY_ENTRIES
 from raftq.log_replay import Replay
@@ -104,12 +105,16 @@ def run_sampled(command: list[str], checkout: Path) -> tuple[dict[str, Any], dic
     peaks = dict.fromkeys(kinds, 0)
     with tempfile.TemporaryFile() as output:
         child = subprocess.Popen(command, cwd=checkout, stdout=output, start_new_session=True)
-        while child.poll() is None:
+        is_running = True
+        while is_running:
+            # The last sample is of the ended child, which has all its CPU time until it is waited for.
+            is_running = not has_ended(child.pid)
             found = list(sample(child.pid))
             used |= {pid: (kind, seconds) for pid, kind, seconds, _ in found}
             for kind in kinds:
                 peaks[kind] = max(peaks[kind], sum(f[3] for f in found if f[1] == kind) >> 20)
             time.sleep(SAMPLE_SECONDS)
+        child.wait()
         output.seek(0)
         report = json.load(output)
     return report, {
