@@ -26,11 +26,11 @@ from raftq.past.events import LogEvent
 from raftq.spark.analysis import event_tables, pairing, queries
 from raftq.spark.analysis.aggregates import Aggregates, Stretch
 from raftq.spark.analysis.causes import kinds as causes
-from raftq.spark.analysis.datasets import dataset_of
 from raftq.spark.analysis.problems import Problem
 from raftq.spark.analysis.queue_limits import LimitsChange, QueueLimits
 from raftq.spark.analysis.report import make_report
 from raftq.spark.analysis.waits import AnalysisScope
+from raftq.spark.datasets import dataset_of
 from raftq.spark.session import session
 
 _LATE_MIN: Final = 10

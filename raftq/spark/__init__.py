@@ -19,8 +19,9 @@ or on the user's Spark cluster.
     backups/     reads and audits a backup
     logs/        reads Raft logs from data directories
     connection.py  how a driver or an executor reaches a cluster, with the requests in client.py
-    tasks.py     runs functions on executors; shuffle.py groups their output by key, without
-                 Spark in sorted_blocks.py
+    datasets.py  the map-reduce layer, with routing.py and parquet_bytes.py
+    tasks.py     runs functions on executors, and task_errors.py returns their errors; shuffle.py groups
+                 an audit's items by key, without Spark in sorted_blocks.py
     session.py   starts and stops a Spark session in this process; java.py finds a Java for it
     versions.py  what differs between versions of pyspark
 

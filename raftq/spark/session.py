@@ -59,7 +59,6 @@ _SHORT_JOB_SETTINGS: Final = {
 
 _DEFAULTS: Final = {
     "spark.sql.session.timeZone": "UTC",
-    "spark.sql.python.filterPushdown.enabled": "true",
     "spark.ui.enabled": "false",
     "spark.ui.showConsoleProgress": "false",
 }

@@ -5,7 +5,6 @@ in this process, which lets a small audit do without Java.
 """
 
 import asyncio
-import pickle
 import re
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
@@ -15,17 +14,16 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftq.env.loop import loop_factory
-from raftq.errors import Busy, InvalidArgument, RaftqError, from_code
+from raftq.errors import InvalidArgument, RaftqError, from_code
 from raftq.spark.session import is_local, session
+from raftq.spark.task_errors import outcome_of, results_of
+from raftq.spark.task_errors import task_errors as task_errors  # noqa: PLC0414 - it is exported.
 
 if TYPE_CHECKING:
-    from pyarrow import RecordBatch
     from pyspark import RDD
-    from pyspark.sql import DataFrame, SparkSession
-    from pyspark.sql.types import StructType
+    from pyspark.sql import SparkSession
 
 Result = TypeVar("Result")
-Rows = Callable[[], Iterator["RecordBatch"]]
 Item = TypeVar("Item")
 Task = Callable[[Item], Coroutine[Any, Any, Result]]
 Progress = Callable[[str, int, int | None], None]
@@ -56,6 +54,10 @@ class TaskRunner:
             return _CONNECT_SLOTS
         return int(self.spark.sparkContext.defaultParallelism) if self.spark else 1
 
+    def task_count(self, size: int, *, size_min: int, size_max: int) -> int:
+        """How many tasks share some work: one for each slot, unless each would get too little or too much."""
+        return max(min(self.slots, size // size_min), size // size_max + 1)
+
     def map(self, task: Task[Item, Result], items: Sequence[Item]) -> list[Result]:
         """Await `task` for each item on an executor. Unlike in `run`, Spark retries a failure.
 
@@ -85,12 +87,10 @@ class TaskRunner:
         if self.spark is None or not work:
             with task_errors():
                 return [each() for each in work]
-        frame = task_frame(self.spark, [partial(_pickled, each) for each in work], "result binary")
-        results = [pickle.loads(row.result) for row in frame.collect()]  # noqa: S301 - from our tasks.
-        for result in results:
-            if isinstance(result, RaftqError):
-                raise result
-        return results
+        from raftq.spark.datasets import yielded_by  # noqa: PLC0415 - needs the optional pyarrow.
+
+        tasks = [partial(_yield_outcome, each) for each in work]
+        return results_of(yielded_by(self.spark, tasks).collect())
 
     def windows(self, work: Iterable[Item]) -> Iterator[list[Item]]:
         """Divide tasks into jobs. The driver holds all results of a job, and each task all its inputs."""
@@ -106,46 +106,8 @@ class TaskRunner:
 IN_PROCESS = TaskRunner()
 
 
-@contextmanager
-def task_errors() -> Iterator[None]:
-    """Raise Busy when a log became unavailable during a read, here or in a Spark task."""
-    try:
-        yield
-    except FileNotFoundError as error:
-        raise Busy(
-            f"{error.filename} is not there. If its node compacted it, try again; if executors do "
-            "not share this path, use --url"
-        ) from error
-    except Exception as error:
-        if found := re.search(r"raftq\.errors\.Busy: (.*)", str(error)):
-            raise Busy(found[1]) from None
-        raise
-
-
-def task_frame(
-    spark: "SparkSession", work: Sequence[Rows], schema: "StructType | str"
-) -> "DataFrame":
-    """A DataFrame with one partition per function."""
-    numbers = spark.range(len(work), numPartitions=max(len(work), 1))
-
-    def read(batches: Any) -> Any:
-        for batch in batches:
-            for number in batch["id"].to_pylist():
-                with task_errors():
-                    yield from work[number]()
-
-    return numbers.mapInArrow(read, schema)
-
-
-def _pickled(work: Callable[[], object]) -> Iterator["RecordBatch"]:
-    import pyarrow as pa  # noqa: PLC0415 - optional dependency.
-
-    try:
-        with task_errors():
-            result = work()
-    except RaftqError as error:
-        result = error
-    yield pa.record_batch({"result": [pickle.dumps(result)]})
+def _yield_outcome(work: Callable[[], object]) -> Iterator[tuple[int, object]]:
+    yield 0, outcome_of(work)
 
 
 def _collect(results: "RDD[Result]") -> list[Result]:

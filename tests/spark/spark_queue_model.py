@@ -24,10 +24,10 @@ from raftq.spark.analysis.aggregates import (
     Totals,
 )
 from raftq.spark.analysis.columns import TIME
-from raftq.spark.analysis.datasets import dataset_of
 from raftq.spark.analysis.pairing import PERIODS
 from raftq.spark.analysis.queries import aggregate
 from raftq.spark.analysis.waits import AnalysisScope
+from raftq.spark.datasets import dataset_of
 
 EPOCH = 1_700_000_000
 SLO = 10

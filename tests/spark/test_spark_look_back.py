@@ -26,8 +26,9 @@ from raftq.archive.repository import ArchiveRepository, find_archive
 from raftq.archive.writer import IntervalSizes
 from raftq.calls.format import Call, encode
 from raftq.sim.backups.store import MemoryStore
+from raftq.spark import parquet_bytes
 from raftq.spark.analysis import analyze as analyze_module
-from raftq.spark.analysis import interests, offset_ranges, parquet_bytes, reading, scans
+from raftq.spark.analysis import interests, offset_ranges, reading, scans
 from raftq.spark.analysis.analyze import analyze
 from raftq.spark.analysis.interests import ReadPurpose
 from raftq.spark.analysis.sources import ArchiveReadPlan

@@ -28,7 +28,7 @@ def test_no_job_keeps_its_only_copy_of_rows_on_an_executor():
     """The only checkpoint is for Spark Connect, and has two copies."""
     package = Path(raftq.spark.__file__).parent
     found = {path for path in package.rglob("*.py") if ".localCheckpoint(" in path.read_text()}
-    assert found <= {package / "analysis" / "datasets.py"}
+    assert found <= {package / "datasets.py"}
 
 
 def cached_rdds(spark):

@@ -109,7 +109,7 @@ def test_the_division_of_the_work_changes_nothing(varied, monkeypatch):
     expected = run(varied.root, slo=3)
     monkeypatch.setattr(event_tables, "_CHANGES_MAX", 7)
     monkeypatch.setattr(pairing_tasks, "_BLOCK_OFFSETS", 2)
-    monkeypatch.setattr(pairing_tasks, "bucket_count", lambda _: 5)
+    monkeypatch.setattr(pairing_tasks, "bucket_count", lambda *_: 5)
     assert run(varied.root, slo=3) == expected
 
 
@@ -125,7 +125,7 @@ def test_excerpts_give_the_periods_of_a_history(spark, varied):
 
 def test_spark_writes_tables_that_it_can_query(spark, simple, tmp_path, monkeypatch):
     expected = run(simple.root)
-    monkeypatch.setattr(pairing_tasks, "bucket_count", lambda _: 2)
+    monkeypatch.setattr(pairing_tasks, "bucket_count", lambda *_: 2)
     assert run(simple.root, tables=tmp_path, spark=spark) == expected
     acks = spark.read.parquet(str(tmp_path / "events")).where("event = 'acked'")
     messages = spark.read.parquet(str(tmp_path / "messages"))

@@ -18,6 +18,6 @@ findings for an operator. The modules, in the order of the work:
     parquet_files  writes the table `attempts` into a directory
     history        `read_history`: the same reading and pairing, returned as DataFrames
 
-Spark moves Arrow tables between tasks (`datasets`), which work on whole `columns`. The driver gets only
+Spark moves Arrow tables between tasks (`raftq.spark.datasets`), which work on whole `columns`. The driver gets only
 aggregates.
 """

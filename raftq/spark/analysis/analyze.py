@@ -23,13 +23,13 @@ from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.analysis import columns, parquet_files, scans, summaries
 from raftq.spark.analysis.aggregates import Aggregates, Stretch
 from raftq.spark.analysis.attempts import attempts_in
-from raftq.spark.analysis.datasets import Keyed
 from raftq.spark.analysis.interests import without_idle_pasts
 from raftq.spark.analysis.queries import aggregate
 from raftq.spark.analysis.reading import SpanReading, read_periods
 from raftq.spark.analysis.report import AnalysisReport, make_report
 from raftq.spark.analysis.scans import Source
 from raftq.spark.analysis.waits import AnalysisScope
+from raftq.spark.datasets import Keyed
 from raftq.spark.paths import source_path
 from raftq.spark.places import is_url, local_path
 from raftq.spark.session import is_local, session

@@ -12,11 +12,11 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
 from raftq.spark.analysis import columns, scans
-from raftq.spark.analysis.datasets import Dataset, Keyed, stored
 from raftq.spark.analysis.interests import ReadPurpose
 from raftq.spark.analysis.pairing import ATTEMPTS
 from raftq.spark.analysis.reading import read_periods
 from raftq.spark.analysis.scans import Source
+from raftq.spark.datasets import Dataset, Keyed, stored
 from raftq.spark.tasks import task_errors
 from raftq.spark.time_span import Moment, TimeSpan
 

@@ -24,11 +24,11 @@ from raftq.queue.journal import WAITING
 from raftq.spark.analysis import columns, pairing, scans
 from raftq.spark.analysis.attempts import attempts_in
 from raftq.spark.analysis.columns import integers, is_among, is_within
-from raftq.spark.analysis.datasets import Keyed
 from raftq.spark.analysis.event_tables import EventTables, queue_names
 from raftq.spark.analysis.interests import ReadPurpose
 from raftq.spark.analysis.reading import SpanReading, read_periods
 from raftq.spark.analysis.scans import Source
+from raftq.spark.datasets import Keyed
 from raftq.spark.tables import EVENTS, arrow_schema, columns_of, schema_of
 from raftq.spark.tasks import task_errors
 from raftq.spark.time_span import Moment, TimeSpan

@@ -25,8 +25,8 @@ from raftq.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.queue.journal import WAITING
 from raftq.spark.analysis import columns, offset_ranges
 from raftq.spark.analysis.columns import integers, is_among, micros
-from raftq.spark.analysis.datasets import Keyed
 from raftq.spark.analysis.offset_ranges import Messages, PartitionId, Ranges
+from raftq.spark.datasets import Keyed
 
 _DELIVERIES: Final = ("delivered", HELD)
 _WAITS: Final = (WAITING, BACKLOG, "redriven")

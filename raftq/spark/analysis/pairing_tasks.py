@@ -13,18 +13,20 @@ import pyarrow as pa
 
 from raftq.spark.analysis import columns, pairing
 from raftq.spark.analysis.columns import integers
-from raftq.spark.analysis.datasets import Dataset, Keyed
 from raftq.spark.analysis.event_tables import EMPTY, EVENTS, EventTables, joined
 from raftq.spark.analysis.pairing import Restatement
+from raftq.spark.datasets import Dataset, Keyed
+from raftq.spark.tasks import TaskRunner
 
 _BLOCK_OFFSETS: Final = 1_024
 """A block cannot be divided, and must fit a task even if its queue has hundreds of subscriptions."""
+_BUCKET_ROWS_MIN: Final = 100_000
 _ROWS_PER_BUCKET: Final = 700_000
 """A task sorts about this many events and messages in memory. A longer log takes more tasks, not more memory."""
 
 
-def bucket_count(rows: int) -> int:
-    return rows // _ROWS_PER_BUCKET + 1
+def bucket_count(tasks: TaskRunner, rows: int) -> int:
+    return tasks.task_count(rows, size_min=_BUCKET_ROWS_MIN, size_max=_ROWS_PER_BUCKET)
 
 
 def paired(

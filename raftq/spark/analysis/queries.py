@@ -34,11 +34,11 @@ from raftq.spark.analysis.aggregates import (
     Stretch,
     SubscriptionAggregates,
 )
-from raftq.spark.analysis.datasets import Dataset, Keyed
 from raftq.spark.analysis.episodes import episodes_of, needs_no_consumer
 from raftq.spark.analysis.neighbors import EpisodeWatch
 from raftq.spark.analysis.timelines import TimelineWindow
 from raftq.spark.analysis.waits import AnalysisScope, waits_of
+from raftq.spark.datasets import Dataset, Keyed
 from raftq.spark.tasks import Progress, no_progress
 
 _RANKING_TASKS_MAX: Final = 8

@@ -24,12 +24,12 @@ from raftq.errors import Busy, Corrupted
 from raftq.past.waits import BEGAN, ENDED
 from raftq.spark.analysis import offset_ranges, pairing_tasks, scans, summaries
 from raftq.spark.analysis.columns import integers, is_among, is_within
-from raftq.spark.analysis.datasets import Dataset, Keyed, dataset_of
 from raftq.spark.analysis.event_tables import EVENTS, LEADERLESS, EventTables
 from raftq.spark.analysis.interests import LookBackSelector, ReadPurpose
 from raftq.spark.analysis.offset_ranges import Messages
 from raftq.spark.analysis.sources import ArchiveReadPlan, LogReadPlan, Place, Read, ReadRound
 from raftq.spark.analysis.summaries import LogMark, ReadSummary
+from raftq.spark.datasets import Dataset, Keyed, dataset_of
 from raftq.spark.files.options import FILE_OPTIONS, parse_options
 from raftq.spark.options import DataSourceOptions
 from raftq.spark.tasks import TaskRunner
@@ -147,7 +147,8 @@ def read_periods(
     _check_gaps(gaps, allow_gaps)
 
     everything = [*read.earlier, *in_span]
-    buckets = pairing_tasks.bucket_count(sum(each.new_rows(seams) for each in everything))
+    rows = sum(each.new_rows(seams) for each in everything)
+    buckets = pairing_tasks.bucket_count(TaskRunner(spark), rows)
     periods = pairing_tasks.paired(
         read.to_pair,
         buckets=buckets,

@@ -32,7 +32,8 @@ from typing import Final, NamedTuple
 
 from raftq.archive.format import ArchiveOrigin
 from raftq.errors import InvalidArgument
-from raftq.spark.analysis import parquet_bytes, table_files
+from raftq.spark import parquet_bytes
+from raftq.spark.analysis import table_files
 from raftq.spark.analysis.columns import integers
 from raftq.spark.analysis.event_tables import EventTables, queue_names
 from raftq.spark.archived_logs.parts import IntervalPart, PartKey

@@ -20,7 +20,6 @@ from raftq.errors import Corrupted, InvalidArgument
 from raftq.limits import MIB
 from raftq.past.waits import BEGAN
 from raftq.spark.analysis import columns, event_tables, look_back, scans
-from raftq.spark.analysis.datasets import Keyed, dataset_of
 from raftq.spark.analysis.event_tables import EventTables, event_tables_of
 from raftq.spark.analysis.offset_ranges import Messages
 from raftq.spark.analysis.saved_tables import SavedTables
@@ -28,6 +27,7 @@ from raftq.spark.analysis.summaries import ReadSummary
 from raftq.spark.archived_logs.names import names_for_tasks
 from raftq.spark.archived_logs.parts import IntervalPart
 from raftq.spark.archived_logs.selection import ArchivedLogs, as_gap
+from raftq.spark.datasets import Keyed, dataset_of
 from raftq.spark.files.options import FileOptions
 from raftq.spark.logs.events import group_replay, steps_of
 from raftq.spark.logs.plan import PlannedReplica
