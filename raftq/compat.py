@@ -127,6 +127,8 @@ MOVED: Final = {
     "raftq.spark.archives.expectations": "raftq.spark.audits.archives.expectations",
     "raftq.spark.archives.parts": "raftq.spark.audits.archives.parts",
     "raftq.spark.archives.results": "raftq.spark.audits.archives.results",
+    "raftq.spark.files.archive_tables": "raftq.spark.archived_logs.source",
+    "raftq.spark.files.remote": "raftq.spark.logs.remote",
     "raftq.spark.logs.removed": "raftq.spark.logs.absent",
     "raftq.spark.pipeline.client": "raftq.spark.client",
     "raftq.spark.pipeline.connection": "raftq.spark.connection",

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from raftq.archive.repository import ArchiveRepository
 from raftq.errors import InvalidArgument
-from raftq.past.inventory import data_directories, local_nodes
 from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.audits.scanned_logs import ScannedLogs
 from raftq.spark.backups.location import BackupLocation
@@ -300,7 +299,7 @@ def _opened_logs(request: _AuditRequest) -> Iterator[_SourceAudit]:
     from raftq.spark.audits.log_audit import LogAudit  # noqa: PLC0415 - optional dependencies.
     from raftq.spark.audits.runner import AuditOptions  # noqa: PLC0415
     from raftq.spark.connection import Connection  # noqa: PLC0415
-    from raftq.spark.files.remote import remote_nodes, renewing_log_leases  # noqa: PLC0415
+    from raftq.spark.logs.nodes import open_nodes  # noqa: PLC0415
 
     chosen = _chosen(request.only)
     if bool(request.directories) == bool(request.url):
@@ -312,13 +311,12 @@ def _opened_logs(request: _AuditRequest) -> Iterator[_SourceAudit]:
         ledger_is_complete=request.ledger_is_complete,
         machine_entries_max=request.machine_entries_max,
     )
-    sources: tuple[str, ...]
+    place: Connection | tuple[str, ...]
     if request.url:
-        connection = Connection.resolve(request.url, tls_ca=request.tls_ca, encryption_keys={})
-        sources = (str(connection),)
-        nodes = remote_nodes(connection)
+        place = Connection.resolve(request.url, tls_ca=request.tls_ca, encryption_keys={})
     else:
-        sources = tuple(str(Path(local_path(path)).resolve()) for path in request.directories)
-        nodes = local_nodes(data_directories(sources, keep_empty=True))
-    with renewing_log_leases(nodes):
+        place = tuple(str(Path(local_path(path)).resolve()) for path in request.directories)
+    sources = place if isinstance(place, tuple) else (str(place),)
+    with ExitStack() as log_leases:
+        nodes = open_nodes(place, log_leases, keep_empty=True)
         yield LogAudit(sources, nodes, options, request.logs)

@@ -32,7 +32,7 @@ with raftq.Client(sys.argv[1], timeout=90) as sender, raftq.Client(sys.argv[2], 
 BEGIN_AUDIT = """
 import sys
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.files.remote import remote_nodes
+from raftq.spark.logs.remote import remote_nodes
 assert [node.problem for node in remote_nodes(Connection(sys.argv[-1]))] == [""]
 """
 READ_ARCHIVE = "import sys; from raftq.archive.source import Archive; Archive(sys.argv[1])"

@@ -19,7 +19,7 @@ from raftq.past.inventory import scan
 from raftq.past.record import replay_to
 from raftq.queue.machine import QueueMachine
 from raftq.spark.connection import Connection
-from raftq.spark.files.remote import remote_nodes
+from raftq.spark.logs.remote import remote_nodes
 
 pytestmark = pytest.mark.cluster
 

@@ -14,7 +14,7 @@ from raftq.past.events import events_of_steps
 from raftq.past.inventory import data_directories, local_nodes
 from raftq.spark.client import PipelineClient
 from raftq.spark.logs import plan
-from raftq.spark.logs.events import group_replay
+from raftq.spark.logs.spans import spans_of
 from raftq.spark.pipeline.consumers.scripts import RecordedAttempt
 from raftq.task_groups import cancel_all
 
@@ -112,7 +112,7 @@ def attempts_in(directory):
     attempts = []
     for group, members in plan.by_group(one for one in planned if one.group).items():
         by_message = defaultdict(list)
-        for event in events_of_steps(*group_replay(members)):
+        for event in events_of_steps(*spans_of(members)[0].replay()):
             for offset in range(event.offset, event.stop):
                 if event.event in {"delivered", "acked", "nacked"}:
                     by_message[event.partition, offset].append(event)

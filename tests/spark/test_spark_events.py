@@ -33,8 +33,8 @@ from raftq.spark.audits.html_report import render_html
 from raftq.spark.audits.lifecycle import NAMES, EventSummary
 from raftq.spark.audits.scanned_logs import read_logs
 from raftq.spark.connection import Connection, loop_thread
-from raftq.spark.files.remote import remote_nodes, renewing_log_leases
 from raftq.spark.logs.plan import plan
+from raftq.spark.logs.remote import remote_nodes, renewing_log_leases
 from raftq.spark.report import AUDITS, AuditReport
 from raftq.spark.run import audit, audit_with
 from raftq.spark.tasks import IN_PROCESS

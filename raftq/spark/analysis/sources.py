@@ -4,6 +4,9 @@ A plan has two rounds, which `reading` runs. The first reads the span, the range
 The second reads what the first shows to be missing: the past of older messages, which has their keys, their
 jobs' names and the start of their waits. An archive stores each Raft group's log as intervals: a snapshot
 and the entries after it.
+
+The plans are made in the driver's process, so that a wrong source raises its own error, which Spark would turn
+into text.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -16,7 +19,7 @@ import pyarrow as pa
 from pyspark.sql import SparkSession
 
 from raftq.archive.repository import ArchiveRepository
-from raftq.errors import Corrupted, InvalidArgument
+from raftq.errors import Corrupted, RaftqError
 from raftq.limits import MIB
 from raftq.past.waits import BEGAN
 from raftq.spark.analysis import columns, event_tables, look_back, scans
@@ -26,11 +29,15 @@ from raftq.spark.analysis.saved_tables import SavedTables
 from raftq.spark.analysis.summaries import ReadSummary
 from raftq.spark.archived_logs.names import names_for_tasks
 from raftq.spark.archived_logs.parts import IntervalPart
-from raftq.spark.archived_logs.selection import ArchivedLogs, as_gap
+from raftq.spark.backups.location import find_backup
 from raftq.spark.datasets import Keyed, dataset_of
-from raftq.spark.files.options import FileOptions
-from raftq.spark.logs.events import group_replay, steps_of
-from raftq.spark.logs.plan import PlannedReplica
+from raftq.spark.files.backup_tables import check_table
+from raftq.spark.files.options import FILE_OPTIONS, FileOptions, parse_options
+from raftq.spark.files.reader import log_tasks
+from raftq.spark.files.selecting import select_archive, select_nodes
+from raftq.spark.logs.source import Interval, TableTask
+from raftq.spark.options import DataSourceOptions
+from raftq.spark.tables import EVENTS, MESSAGES, arrow_schema, schema_of
 from raftq.spark.tasks import TaskRunner
 from raftq.spark.time_span import TimeSpan
 from raftq.stores.directory_store import DirectoryStore
@@ -45,6 +52,10 @@ Place = tuple[int, int]
 _TASK_BYTES_MIN: Final = 2 * MIB
 _TASK_BYTES_MAX: Final = 32 * MIB
 """Small intervals share a task, because starting one costs more than reading them."""
+
+_MESSAGES: Final = schema_of(
+    MESSAGES, ["queue", "queue_name", "partition", "offset", "key", "log_time", "body", "error"]
+)
 
 
 class ReadRound(NamedTuple):
@@ -76,23 +87,20 @@ class ArchiveReadPlan:
         in_full: bool,
     ) -> None:
         assert tables is None or not in_full, "saved tables lack what a full excerpt adds"
-        if options.nodes is not None:
-            raise InvalidArgument("option node does not apply to a log archive")
         self._in_full = in_full  # Whether the tables also get what only `read_history` needs.
-        self._logs = logs = ArchivedLogs(repository)
+        source = select_archive(repository, options)
+        self._logs = logs = source.logs
         self._since = options.span.since
         self._saved = None if tables is None else SavedTables(tables, logs.contents.origin)
         if self._saved is not None:
             self._saved.prepare(part for parts in logs.parts.values() for part in parts)
         self.names: Mapping[int, str] = logs.catalog.names
-        self.queues = options.queue_ids(logs.catalog)
+        self.queues = source.queues
         self.archive_end: int | None = logs.contents.until
-        # Its parts are intervals, less any entries that a restore or a forced recovery has lost.
-        selection = logs.select(self.queues, options.span, options.groups)
-        self.gaps = [gap.text for gap in selection.gaps]
+        self.gaps = [gap.text for gap in source.gaps]
         self._in_span: dict[int, list[IntervalPart]] = {}
         self._earlier: dict[int, list[IntervalPart]] = {}
-        for group, selected in selection.parts.items():
+        for group, selected in source.intervals().items():
             self._divide(group, selected)
         ends = [parts[-1].interval.end.log_time for parts in self._in_span.values() if parts]
         self.latest_time: int | None = max([logs.contents.until, *ends])
@@ -169,6 +177,13 @@ def _changed_parts(messages: Messages, search: look_back.LookBackSearch) -> Keye
         yield 0, part.key
 
 
+def _replay(interval: Interval, in_full: bool, summary: ReadSummary) -> Iterator[EventTables]:
+    try:
+        yield from event_tables_of(interval.group, *interval.replay(), in_full=in_full)
+    except Corrupted as error:
+        summary.gaps.append(f"group {interval.group}: {interval.as_gap(error)}")
+
+
 def _read_part(
     part: IntervalPart,
     saved: SavedTables | None,
@@ -181,13 +196,7 @@ def _read_part(
         yield recorded
         return
     summary.intervals_replayed += 1
-    found: list[EventTables] = []
-    try:
-        replay = part.begin_replay()
-        steps = steps_of(replay, part.entries())
-        found.extend(event_tables_of(part.group, replay, steps, in_full=in_full))
-    except Corrupted as error:
-        summary.gaps.append(f"group {part.group}: {as_gap(part, error)}")
+    found = list(_replay(part, in_full, summary))
     recorded = event_tables.joined(found or [event_tables.EMPTY])
     if saved and not summary.gaps:
         saved.save(part, recorded, names)
@@ -204,21 +213,27 @@ class LogReadPlan:
     def __init__(
         self, options: Mapping[str, str], log_leases: ExitStack, *, allow_gaps: bool, in_full: bool
     ) -> None:
+        DataSourceOptions(options).warn_unknown(FILE_OPTIONS)
+        self._options = parse_options({**options, "table": EVENTS})
+        if find_backup(self._options.paths, self._options.backup):
+            check_table(EVENTS)
         self._in_full = in_full
-        self._options = options
         self._log_leases = log_leases
-        scan = scans.plan_events(options, log_leases, allow_gaps=allow_gaps)
-        assert scan.logs is not None, "the source is no archive"
-        self._groups = scan.logs.groups
-        self.names = scan.logs.names
-        self.queues = scan.logs.queues
-        self.gaps = scan.gaps
-        self.commit_marks: Mapping[int, int] = {
-            members[0].group: max(one.marked_through for one in members) for members in self._groups
-        }
+        self.gaps: list[str] = []
+
+        def on_gap(error: RaftqError, _rest: str) -> None:
+            if not allow_gaps:
+                raise type(error)(f"{error} ({scans.GAP_ADVICE})")
+            self.gaps = self.gaps or [str(error)]
+
+        source = select_nodes(self._options, on_gap, log_leases)
+        self._spans = [span for spans in source.intervals().values() for span in spans]
+        self.names = source.names()
+        self.queues = source.queues
+        self.commit_marks: Mapping[int, int] = {span.group: span.mark for span in self._spans}
 
     def first_round(self) -> ReadRound:
-        return ReadRound([partial(_read_group, each, self._in_full) for each in self._groups])
+        return ReadRound([partial(_replay, span, self._in_full) for span in self._spans])
 
     def second_round(
         self, _spark: SparkSession | None, summaries: Sequence[ReadSummary], _messages: Messages
@@ -228,28 +243,21 @@ class LogReadPlan:
         starts = [mark.log_time for each in summaries for mark in each.marks if mark.event == BEGAN]
         if not any(starts):
             return ReadRound()
-        options = scans.within(self._options, TimeSpan(until=max(starts) + 1))
+        options = self._options._replace(table=MESSAGES, span=TimeSpan(until=max(starts) + 1))
         # At that earlier time, a name may have belonged to another queue.
         if self.queues is not None:
-            options["queue"] = ",".join(map(str, sorted(self.queues)))
-        scan = scans.plan_messages(options, self._log_leases)
-        return ReadRound([partial(_read_messages, task) for task in scan.tasks])
+            options = options._replace(queues=frozenset(map(str, self.queues)))
+        # The files are scanned again, because a running node may have compacted them during the first round.
+        gaps: list[RaftqError] = []
+        source = select_nodes(options, lambda error, _rest: gaps.append(error), self._log_leases)
+        tasks = log_tasks(source, options._replace(fails=not gaps), arrow_schema(_MESSAGES))
+        return ReadRound([partial(_read_messages, task) for task in tasks])
 
     def finish(self) -> None:
         """Do nothing, because no tables were saved."""
 
 
-def _read_group(
-    members: Sequence[PlannedReplica], in_full: bool, summary: ReadSummary
-) -> Iterator[EventTables]:
-    group = members[0].group
-    try:
-        yield from event_tables_of(group, *group_replay(members), in_full=in_full)
-    except Corrupted as error:
-        summary.gaps.append(f"group {group}: {error}")
-
-
-def _read_messages(task: scans.Task, summary: ReadSummary) -> Iterator[EventTables]:
+def _read_messages(task: TableTask, summary: ReadSummary) -> Iterator[EventTables]:
     try:
         for batch in task():
             summary.gaps += batch["error"].drop_null().unique().to_pylist()

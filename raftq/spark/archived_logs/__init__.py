@@ -3,6 +3,7 @@
 `raftq.archive` describes the archive. It divides each Raft group's log into intervals: a snapshot, and the
 entries after it. A log forks when a restore or a forced recovery makes it go on from an earlier entry.
 
+    source         the archive as a `LogSource`, which joins the modules below
     layout         the times that each interval covers, and where intervals do not join
     parts          the intervals without the entries that a fork has replaced
     unseen_forks   cuts off lost entries where the archiver could not see the fork

@@ -29,6 +29,7 @@ from raftq.spark.logs.absent import absent_from
 from raftq.spark.logs.copies import CopyChoice, CopySeries, GroupCopies, choose, note
 from raftq.spark.logs.rows import entry_publishes
 from raftq.spark.logs.skipped import AbsentInLogs
+from raftq.spark.logs.source import BatchCopies
 from raftq.spark.time_span import TimeSpan
 
 _CLOCK_SKEW_MICROS: Final = 60 * SECOND
@@ -38,37 +39,18 @@ _PartitionId = tuple[int, int]
 """A queue's id and a partition's number, as `logs.copies` has them."""
 
 
-class ArchivedCopies(NamedTuple):
-    """What the archive has of moved partitions, and which of their batches are read."""
-
-    groups: list[GroupCopies]
-    choice: CopyChoice
-    absent: AbsentInLogs
-    """The offsets that had no message when a partition was imported, except removed ones that the archive has."""
-
-    def parts_to_read(
-        self, parts: Sequence[IntervalPart], selected: Sequence[IntervalPart]
-    ) -> list[IntervalPart]:
-        """Those of a group's parts that are selected, or have imported batches that may be chosen.
-
-        A copy has the time of its original, so a part after the span can hold messages of the span.
-        """
-        keys = {part.key for part in selected}
-        return [part for part in parts if part.key in keys or self.imports_in(part).passed_over]
-
-    def imports_in(self, part: IntervalPart) -> CopyChoice:
-        """The choice for the batches of one part. It is empty unless some imported ones may be chosen."""
-        imported = [
-            series
-            for log in self.groups
-            if log.group == part.group
-            for series, stored in log.series.items()
-            if series.is_imported
-            and self.choice.offsets.get(series)
-            and _overlaps(part, stored.indexes)
-        ]
-        passed_over = {series: self.choice.passed_over[series] for series in imported}
-        return CopyChoice(offsets={}, passed_over=passed_over)
+def imports_in(part: IntervalPart, copies: BatchCopies) -> CopyChoice:
+    """The choice for the batches of one part. It is empty unless some imported ones may be chosen."""
+    passed_over = {
+        series: copies.choice.passed_over[series]
+        for log in copies.groups
+        if log.group == part.group
+        for series, stored in log.series.items()
+        if series.is_imported
+        and copies.choice.offsets.get(series)
+        and _overlaps(part, stored.indexes)
+    }
+    return CopyChoice(offsets={}, passed_over=passed_over)
 
 
 def _overlaps(part: IntervalPart, indexes: range) -> bool:
@@ -77,7 +59,7 @@ def _overlaps(part: IntervalPart, indexes: range) -> bool:
 
 def find_archived_copies(
     logs: ArchivedLogs, groups: Collection[int], queues: Collection[int] | None, span: TimeSpan
-) -> ArchivedCopies:
+) -> BatchCopies:
     """Choose among the copies in these groups. Damage is left for the read that follows to report."""
     # A copy is made after its publish, so nothing before the span can hold a message of the span.
     earliest = 0 if span.since is None else span.since - _CLOCK_SKEW_MICROS
@@ -105,7 +87,7 @@ def find_archived_copies(
     for partition in _arrivals(logs, found, choice):
         key = partition.queue, partition.number
         absent[key] = _absent_on_arrival(partition, choice) | absent.get(key, NOTHING_ABSENT)
-    return ArchivedCopies(found, choice, absent)
+    return BatchCopies(found, choice, absent)
 
 
 class _LastPublish(NamedTuple):
@@ -226,6 +208,7 @@ def _arrivals_in(part: IntervalPart) -> Iterator[Partition]:
 
 
 def _absent_on_arrival(partition: Partition, choice: CopyChoice) -> AbsentOffsets:
+    """What had no message when the partition was imported, except removed offsets that the archive has."""
     absent = absent_from(partition)
     unarchived = absent.removed.ranges
     for series, offsets in choice.offsets.items():

@@ -8,13 +8,14 @@ has shown those already, so they are left out, unless they were made before the 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+import pyarrow as pa
+
 from raftq.archive.reader import read_chain
 from raftq.errors import Corrupted
 from raftq.past.events import LogEvent
 from raftq.spark.archived_logs.parts import IntervalPart, PartKey, parts_of
 from raftq.spark.archived_logs.publish_times import EarlierPublishes
-from raftq.spark.archived_logs.selection import as_gap
-from raftq.spark.logs.events import EventScan, steps_of
+from raftq.spark.logs.events import EventScan
 
 _PARTS_CARRIED: Final = 2
 """A task that looks further back reads the archive's metadata. If each carried all earlier parts, the size
@@ -31,21 +32,20 @@ class PartReplay(NamedTuple):
     continues: bool
     """Whether another task reads the entries up to this part's start."""
 
-    def events(self, scan: EventScan) -> Iterator[LogEvent]:
-        """Yield the part's events.
+    def read(self, scan: EventScan) -> Iterator[pa.RecordBatch]:
+        """Raises: Corrupted if the scan fails on errors; InvalidArgument if this process cannot see the archive."""
+        return scan.convert(self._events(scan), group=self.part.group, mark=self.part.last)
 
-        Raises: Corrupted; InvalidArgument if this process cannot see the archive.
-        """
+    def _events(self, scan: EventScan) -> Iterator[LogEvent]:
         try:
             yield from self._with_publish_times(scan, self._own_events(scan))
         except Corrupted as error:
-            raise as_gap(self.part, error) from error
+            raise self.part.as_gap(error) from error
 
     def _own_events(self, scan: EventScan) -> Iterator[LogEvent]:
         """The events that no other task gives."""
-        replay = self.part.begin_replay()
         start_index = self.part.start.index
-        for event in scan.events_of(replay, steps_of(replay, self.part.entries())):
+        for event in scan.events_of(*self.part.replay()):
             is_from_snapshot = event.index == start_index
             if is_from_snapshot and self.continues:
                 continue

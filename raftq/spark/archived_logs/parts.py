@@ -17,13 +17,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from raftq.archive.format import ArchivedInterval, OffsetRange
-from raftq.archive.repository import ArchiveRepository
+from raftq.archive.repository import ArchiveRepository, is_missing
 from raftq.env.offload import map_on_threads
 from raftq.errors import Corrupted, InvalidArgument
-from raftq.log_replay import Replay
-from raftq.past.record import Start
+from raftq.log_replay import AppliedCommand, Replay
+from raftq.past.record import Start, utc
 from raftq.queue.machine import QueueMachine
 from raftq.raft.entry import Entry
+from raftq.spark.logs.events import steps_of
+from raftq.spark.logs.plan import ArchivedChunk
 
 _THREADS: Final = 16
 
@@ -40,7 +42,7 @@ class PartKey(NamedTuple):
 
 
 class IntervalPart(NamedTuple):
-    """A range of an interval's entries. It implements `AuditedInterval`, and is sent to executors."""
+    """A range of an interval's entries. It implements `Interval` and `AuditedInterval`, and is sent to executors."""
 
     repository: ArchiveRepository
     interval: ArchivedInterval
@@ -81,6 +83,34 @@ class IntervalPart(NamedTuple):
         if self.start.index > 0:
             machine.restore(iter(self.snapshot()))
         return Replay(machine, self.start.index, self.start.log_time)
+
+    def replay(self) -> tuple[Replay[QueueMachine], Iterator[AppliedCommand]]:
+        replay = self.begin_replay()
+        return replay, steps_of(replay, self.entries())
+
+    def chunk(self) -> ArchivedChunk:
+        return ArchivedChunk(
+            group=self.group,
+            directory=str(self.repository.store),
+            size=self.interval.entry_bytes,
+            only=range(self.start.index + 1, self.last + 1),
+            entries=self._entries_or_gap,
+        )
+
+    def _entries_or_gap(self) -> Iterator[Entry]:
+        try:
+            yield from self.entries()
+        except Corrupted as error:
+            raise self.as_gap(error) from error
+
+    def as_gap(self, error: Corrupted) -> Corrupted:
+        """The error, with the time that the part covers. Raises: what `check_archive_is_visible` raises."""
+        self.check_archive_is_visible()
+        interval = self.interval
+        text = f"gap from {utc(interval.since)} to {utc(interval.end.log_time)}: {error}"
+        if is_missing(error):
+            text += " (if the archiver has just pruned it, choose a later start)"
+        return Corrupted(text)
 
     def check_archive_is_visible(self) -> None:
         """Raise InvalidArgument on an executor that lacks the archive, which would report every file as missing."""

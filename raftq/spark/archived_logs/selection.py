@@ -17,22 +17,19 @@ Rules:
 """
 
 from collections.abc import Collection, Iterator, Sequence
-from functools import partial
 from typing import NamedTuple
 
 from raftq.archive.format import OffsetRange
 from raftq.archive.reader import read_chain
-from raftq.archive.repository import ArchiveRepository, is_missing
+from raftq.archive.repository import ArchiveRepository
 from raftq.errors import Corrupted
 from raftq.ids import METADATA_GROUP, GroupId, Offset, Partition, QueueId
 from raftq.past.catalog import Catalog, Metadata, catalog_from
 from raftq.past.moves import EVERYTHING
 from raftq.past.record import utc
-from raftq.raft.entry import Entry
 from raftq.spark.archived_logs.layout import Discontinuity, begins_late, lay_out
 from raftq.spark.archived_logs.parts import IntervalPart, PartKey, parts_of, with_indexed_offsets
 from raftq.spark.archived_logs.unseen_forks import cut_at_unseen_forks
-from raftq.spark.logs.plan import ArchivedChunk
 from raftq.spark.time_span import TimeSpan
 
 
@@ -218,33 +215,3 @@ def with_batches_of(
         for part, ranges in with_indexed_offsets(parts)
         if ranges is None or any(map(is_selected, ranges))
     ]
-
-
-def chunk_of(part: IntervalPart) -> ArchivedChunk:
-    return ArchivedChunk(
-        group=part.group,
-        directory=str(part.repository.store),
-        size=part.interval.entry_bytes,
-        only=range(part.start.index + 1, part.last + 1),
-        entries=partial(_entries_or_gap, part),
-    )
-
-
-def _entries_or_gap(part: IntervalPart) -> Iterator[Entry]:
-    try:
-        yield from part.entries()
-    except Corrupted as error:
-        raise as_gap(part, error) from error
-
-
-def as_gap(part: IntervalPart, error: Corrupted) -> Corrupted:
-    """The error of an unreadable part, with the time that it covers.
-
-    Raises: InvalidArgument if this process cannot see the archive.
-    """
-    part.check_archive_is_visible()
-    interval = part.interval
-    text = f"gap from {utc(interval.since)} to {utc(interval.end.log_time)}: {error}"
-    if is_missing(error):
-        text += " (if the archiver has just pruned it, choose a later start)"
-    return Corrupted(text)

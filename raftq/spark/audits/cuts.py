@@ -14,16 +14,13 @@ A replay can begin only at a snapshot, so it has its own division into spans, ea
 at or after a cut to the next such snapshot.
 """
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from raftq.errors import Corrupted
 from raftq.limits import MIB
-from raftq.past.directory import start_of
-from raftq.past.record import Start
-from raftq.spark.logs.events import earliest_start
+from raftq.spark.logs import spans
 from raftq.spark.logs.plan import Chunk, PlannedReplica, SegmentChunk, distinct_chunks, pack, within
 
 INTERVAL_BYTES: Final = 64 * MIB
@@ -46,28 +43,11 @@ class ReplicaInterval(NamedTuple):
     """The index after which each replica's log starts."""
 
 
-class ReplayStart(NamedTuple):
-    """A state from which a replay can begin, and a replica that has it."""
-
-    member: PlannedReplica
-    start: Start
+ReplayStart = spans.ReplayStart
 
 
-class ReplaySpan(NamedTuple):
-    """The entries after the last of `starts`, up to `last`; or the `problem` that prevents a group's replay."""
-
-    starts: Sequence[ReplayStart] = ()
-    """The earlier ones serve if a running node has deleted the span's own snapshot."""
-    chunks: Sequence[SegmentChunk] = ()
-    last: int = 0
-    mark: int = 0
-    """The group's highest commit mark."""
-    is_last: bool = True
-    problem: str = ""
-
-    @property
-    def after(self) -> int:
-        return self.starts[-1].start.index
+class ReplaySpan(spans.ReplaySpan):
+    """A span that an audit may divide among several tasks."""
 
     def task_end(self, index: int) -> int:
         """The last entry of a task that continues after `index`. No task crosses the span's start."""
@@ -107,7 +87,7 @@ def cut_group(members: Sequence[PlannedReplica], *, with_replays: bool) -> Group
         for member in members
         for portion in pack(map(member.kept_chunk, member.kept.ranges))
     ]
-    replays = _replay_spans(members, chunks, cuts) if with_replays else []
+    replays = list(map(ReplaySpan._make, spans.spans_of(members, cuts))) if with_replays else []
     return GroupCuts(stored=[*kept_tasks, *tasks.values()], replays=replays)
 
 
@@ -132,35 +112,3 @@ def _cuts(chunks: Sequence[SegmentChunk], task_cost: float | None = None) -> Ite
             taken_through = cut
             budget = task_cost
         budget -= (indexes.stop - 1 - taken_through) * entry_cost
-
-
-def _replay_spans(
-    members: Sequence[PlannedReplica], chunks: Sequence[SegmentChunk], cuts: Iterable[int]
-) -> list[ReplaySpan]:
-    try:
-        first = ReplayStart(*earliest_start(members))
-    except Corrupted as error:
-        return [ReplaySpan(problem=str(error))]
-    snapshots = {
-        snapshot.index: ReplayStart(member, start_of(snapshot.meta))
-        for member in members
-        for snapshot in member.replica.snapshots
-        if snapshot.meta and first.start.index < snapshot.index < member.marked_through
-    }
-    indexes = sorted(snapshots)
-    positions = sorted({bisect_left(indexes, cut) for cut in cuts})
-    later = [snapshots[indexes[position]] for position in positions if position < len(indexes)]
-    starts = [first, *later]
-    end = max(member.replica.last_index for member in members)
-    lasts = [*(following.start.index for following in later), end]
-    mark = max(member.marked_through for member in members)
-    return [
-        ReplaySpan(
-            starts=starts[:number],
-            chunks=chunks,
-            last=last,
-            mark=mark,
-            is_last=number == len(starts),
-        )
-        for number, last in enumerate(lasts, 1)
-    ]

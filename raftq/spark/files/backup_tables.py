@@ -4,7 +4,7 @@ A backup stores each partition's batches in files called pieces. `reader` calls 
 `BackupScan.read`.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, cast
@@ -25,6 +25,7 @@ from raftq.spark.files.columns import batch_columns
 from raftq.spark.files.messages import message_columns
 from raftq.spark.files.options import FileOptions
 from raftq.spark.logs.rows import BatchRow, EntryRow
+from raftq.spark.logs.source import TableTask
 from raftq.spark.tables import BATCHES, MESSAGES
 from raftq.spark.time_span import TimeSpan
 
@@ -130,14 +131,19 @@ class BackupScan:
         return pa.RecordBatch.from_arrays(arrays, schema=self.schema)
 
 
+def check_table(table: str) -> None:
+    """Raise InvalidArgument unless a backup has this table."""
+    if table not in {MESSAGES, BATCHES}:
+        raise InvalidArgument(
+            f"a backup has no log, and so no table {table!r}; read {MESSAGES} or {BATCHES}"
+        )
+
+
 def plan_tasks(
     location: BackupLocation, options: FileOptions, schema: pa.Schema
-) -> list[Callable[[], Iterator[pa.RecordBatch]]]:
+) -> list[TableTask]:
     """Plan the tasks, which read only the pieces of the selected partitions. Raises: RaftqError, OSError."""
-    if options.table not in {MESSAGES, BATCHES}:
-        raise InvalidArgument(
-            f"a backup has no log, and so no table {options.table!r}; read {MESSAGES} or {BATCHES}"
-        )
+    check_table(options.table)
     if options.nodes is not None:
         raise InvalidArgument("option node does not apply to a backup")
     manifest = location.manifest()

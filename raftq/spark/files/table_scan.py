@@ -1,30 +1,23 @@
 """Reads the Spark tables `entries`, `batches` and `messages` from Raft logs, on an executor.
 
-`reader` and `archive_tables` plan which portion of the logs each task reads. A partition's move to another group
+A `LogSource` plans which portion of the logs each task reads. A partition's move to another group
 leaves copies of a batch in several logs. Only the chosen one gives rows, unless the user asks for all.
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import dataclass
 from typing import Final
 
 import pyarrow as pa
 
-from raftq.batch import Stamp
-from raftq.client.reading.absent import NOTHING_ABSENT
 from raftq.errors import Corrupted
 from raftq.spark.files.columns import batch_columns, entry_columns
 from raftq.spark.files.messages import message_columns
 from raftq.spark.logs import plan
-from raftq.spark.logs.copies import CopyChoice, choose
 from raftq.spark.logs.rows import BatchRow, EntryRow, batch_rows, entry_rows, with_runs
-from raftq.spark.logs.skipped import AbsentInLogs
-from raftq.spark.tables import (
-    ENTRIES,
-    MESSAGES,
-)
-from raftq.spark.time_span import ALL_TIME, TimeSpan
+from raftq.spark.logs.source import BatchPortion
+from raftq.spark.tables import ENTRIES, MESSAGES
+from raftq.spark.time_span import TimeSpan
 
 _RUNS: Final = frozenset(("run_offset", "run_count", "run_digest", "batches"))
 _CONTENTS: Final = _RUNS | {"body", "body_hash", "digest", "headers", "key"}
@@ -37,29 +30,27 @@ class TableScan:
 
     table: str
     schema: pa.Schema
-    fails: bool = False
+    fails: bool
     """Whether damage raises. Otherwise it gives a row with an `error`."""
-    rows_at_once: int = 2_000
-    queues: frozenset[int] | None = None
-    partitions: frozenset[int] | None = None
-    names: Mapping[int, str] = field(default_factory=dict)
-    choice: CopyChoice = field(default_factory=partial(choose, ()))
-    all_copies: bool = False
-    absent: AbsentInLogs = field(default_factory=dict)
-    """Its `skipped` offsets, which a standby queue's promotion has left out, are never chosen."""
-    span: TimeSpan = ALL_TIME
+    rows_at_once: int
+    queues: frozenset[int] | None
+    partitions: frozenset[int] | None
+    names: Mapping[int, str]
+    all_copies: bool
+    span: TimeSpan
 
-    def read(self, portion: plan.LogPortion) -> Iterator[pa.RecordBatch]:
+    def read(self, portion: BatchPortion) -> Iterator[pa.RecordBatch]:
         """Yield the rows of one task's portion of the logs. Raises: Corrupted, if `fails` is set."""
         columns = frozenset(self.schema.names)
-        entries = (self._checked(row) for chunk in portion for row in entry_rows(chunk))
+        entries = (self._checked(row) for chunk in portion.chunks for row in entry_rows(chunk))
         if self.table == ENTRIES:
             if "batches" in columns:
                 entries = (
-                    row._replace(batches=tuple(self._batches(row, columns))) for row in entries
+                    row._replace(batches=tuple(self._batches(row, columns, portion)))
+                    for row in entries
                 )
             return entry_columns(entries, self.schema, self.rows_at_once)
-        batches = (batch for row in entries for batch in self._batches(row, columns))
+        batches = (batch for row in entries for batch in self._batches(row, columns, portion))
         if self.span.is_bounded:
             batches = (batch for batch in batches if self._is_in_span(batch))
         if not self.all_copies:
@@ -69,7 +60,9 @@ class TableScan:
             return message_columns(batches, self.schema, self.rows_at_once)
         return batch_columns(batches, self.schema, self.rows_at_once)
 
-    def _batches(self, row: EntryRow, columns: frozenset[str]) -> list[BatchRow]:
+    def _batches(
+        self, row: EntryRow, columns: frozenset[str], portion: BatchPortion
+    ) -> list[BatchRow]:
         found = batch_rows(
             row,
             # Messages are decoded only from batches whose checksum is right.
@@ -82,7 +75,7 @@ class TableScan:
             if self.fails and batch.error:
                 raise Corrupted(f"{_position(row)}: {batch.error}")
         found = [
-            each if self._is_chosen(row.chunk.group, each.stamp) else each._replace(chosen=False)
+            each if portion.is_chosen(row.chunk.group, each.stamp) else each._replace(chosen=False)
             for each in found
         ]
         if "queue_name" in columns:
@@ -92,11 +85,6 @@ class TableScan:
     def _is_in_span(self, batch: BatchRow) -> bool:
         """Whether a batch is in the chosen time. An unreadable one has no time, and its error must show."""
         return batch.log_time is None or self.span.includes(batch.log_time)
-
-    def _is_chosen(self, group: int, stamp: Stamp) -> bool:
-        absent = self.absent.get((stamp.queue, stamp.partition), NOTHING_ABSENT)
-        is_skipped = stamp.base_offset + stamp.count - 1 in absent.skipped
-        return self.choice.includes(group, stamp) and not is_skipped
 
     def _checked(self, row: EntryRow) -> EntryRow:
         if self.fails and (row.error or row.chain_ok is False):

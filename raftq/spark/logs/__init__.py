@@ -1,5 +1,8 @@
-"""Reads Raft logs from data directories, for Spark's tables, audits, exports and replays. Nothing here needs a JVM.
+"""Reads Raft logs for Spark's tables, audits, analyses, exports and replays. Nothing here needs a JVM.
 
+source.py            the interface of every source of logs: `LogSource` and `Interval`
+nodes.py             the source of data directories and running clusters; spans.py has its intervals
+remote.py            fetches the files from running nodes
 plan.py              divides the replicas' segments into tasks
 rows.py              reads and verifies a task's entries and batches
 copies.py            chooses one copy of each batch that a partition's move has duplicated

@@ -12,16 +12,15 @@ removed ones among them as a gap, or bring back those that are still stored. Thi
 from collections.abc import Collection, Sequence
 from functools import partial
 
-from raftq.client.reading.absent import NOTHING_ABSENT, AbsentOffsets, OffsetSet, may_remove
+from raftq.client.reading.absent import AbsentOffsets, OffsetSet, may_remove
 from raftq.ids import Partition, QueueId
 from raftq.past.catalog import Catalog
 from raftq.past.moves import state_of
 from raftq.queue.administration.skipped import skipped
 from raftq.queue.administration.withholding import skip_withheld
 from raftq.queue.state.partition import Partition as PartitionState
-from raftq.spark.logs.copies import CopyChoice
 from raftq.spark.logs.plan import PlannedReplica, by_group
-from raftq.spark.logs.skipped import AbsentInLogs, find_skipped, last_state
+from raftq.spark.logs.skipped import AbsentInLogs, last_state
 from raftq.spark.tasks import IN_PROCESS, TaskRunner
 
 
@@ -41,16 +40,6 @@ def absent_from(partition: PartitionState) -> AbsentOffsets:
 def of_queue(found: AbsentInLogs, queue_id: int) -> dict[int, AbsentOffsets]:
     """The absent offsets of one queue, by partition."""
     return {number: absent for (queue, number), absent in found.items() if queue == queue_id}
-
-
-def find_absent(
-    planned: Sequence[PlannedReplica], choice: CopyChoice, catalog: Catalog, queues: Collection[int]
-) -> AbsentInLogs:
-    """What is absent from these queues for any reason. Raises: Busy."""
-    found = find_skipped(planned, choice)
-    for key, absent in find_removed(planned, catalog, queues).items():
-        found[key] = absent | found.get(key, NOTHING_ABSENT)
-    return found
 
 
 def find_removed(

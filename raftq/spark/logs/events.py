@@ -1,10 +1,10 @@
 """Computes the Spark table `events`: each send, delivery, ack and so on, from a replay of a Raft log.
 
 The log stores only commands, so the events come from applying them to a state machine. That must happen in
-order, so each group is one task. The audits and the analysis use the same functions to replay.
+order, so each interval is one task. The audits and the analysis use the same functions to replay.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -13,33 +13,15 @@ import pyarrow as pa
 
 from raftq.errors import Corrupted
 from raftq.log_replay import AppliedCommand, Replay
-from raftq.past import directory as directories
 from raftq.past import waits
 from raftq.past.events import KINDS, LogEvent, events_of_steps
-from raftq.past.record import BEGINNING, Start
 from raftq.queue.machine import QueueMachine
 from raftq.raft.entry import Entry
-from raftq.spark.logs.plan import PlannedReplica, SegmentChunk, distinct_chunks, most_recent, within
+from raftq.spark.logs.plan import SegmentChunk
 from raftq.spark.logs.rows import entry_rows
 from raftq.spark.time_span import ALL_TIME, TimeSpan
 
 _ROWS_AT_ONCE: Final = 20_000
-
-
-def group_replay(
-    members: Sequence[PlannedReplica],
-) -> tuple[Replay[QueueMachine], Iterator[AppliedCommand]]:
-    """A replay at the earliest start that the replicas of a group allow, and its steps.
-
-    Raises: Corrupted, also while iterating.
-    """
-    source, start = earliest_start(members)
-    last = max(one.replica.last_index for one in members)
-    chunks = within(list(distinct_chunks(members)), start.index, last)
-    replay = directories.begin(source.directory, source.replica, QueueMachine(), start)
-    # `marked_through` is how far a replica is known to be committed.
-    steps = steps_of(replay, intact_entries(chunks), max(one.marked_through for one in members))
-    return replay, steps
 
 
 def steps_of(
@@ -56,25 +38,6 @@ def steps_of(
         raise Corrupted(f"entry {replay.index + 1} cannot be applied: {error}") from error
     if replay.index < through:
         raise Corrupted(f"entry {replay.index + 1} is missing or damaged")
-
-
-def earliest_start(members: Sequence[PlannedReplica]) -> tuple[PlannedReplica, Start]:
-    """The replica and the snapshot from which a replay can begin earliest. Raises Corrupted if there is none."""
-    best = most_recent(members)
-    starts = [
-        (one, start)
-        for one in members
-        # Its entries must reach those that the most recent replica has with their bodies.
-        if one is best or one.marked_through >= best.replica.replayed_from
-        for start in (
-            directories.starts(one.directory, one.replica)
-            if one.replica.replayed_from
-            else [BEGINNING]
-        )
-    ]
-    if not starts:
-        raise Corrupted("the log was compacted and has no valid snapshot to start from")
-    return min(starts, key=lambda each: each[1].index)
 
 
 def intact_entries(chunks: Iterable[SegmentChunk]) -> Iterator[Entry]:
@@ -97,16 +60,6 @@ class EventScan:
     partitions: frozenset[int] | None
     names: Mapping[int, str]
     span: TimeSpan = ALL_TIME
-
-    def read(self, members: Sequence[PlannedReplica]) -> Iterator[pa.RecordBatch]:
-        """The events of one group's replicas. Raises: Corrupted, if `fails` is set."""
-
-        def events() -> Iterator[LogEvent]:
-            # This is lazy, so that `convert` also gets the error of a damaged snapshot.
-            yield from self.events_of(*group_replay(members))
-
-        mark = max(one.marked_through for one in members)
-        return self.convert(events(), group=members[0].group, mark=mark)
 
     def convert(
         self, events: Iterable[LogEvent], *, group: int, mark: int

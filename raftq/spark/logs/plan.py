@@ -17,7 +17,6 @@ from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftq.errors import Corrupted
 from raftq.ids import METADATA_GROUP
 from raftq.limits import MIB
 from raftq.past import steps
@@ -315,25 +314,3 @@ def distinct_kept(planned: Sequence[PlannedReplica]) -> Iterator[KeptChunk]:
         newest = max(members, key=lambda one: one.replica.commit_index)
         for each in distinct(ranges):
             yield newest.kept_chunk(each)._replace(node=nodes[str(each.directory)], skipped=skipped)
-
-
-def refuse_damage(planned: Sequence[PlannedReplica]) -> None:
-    """Raise Corrupted if a replica has lost data that it had synced."""
-    for one in planned:
-        problems = list(one.replica.problems)
-        if one.lost_after:
-            problems.append(f"the segment after segment {one.lost_after} is missing")
-        if problems:
-            raise Corrupted(
-                f"node {one.node}, group {one.group}: {'; '.join(problems)} "
-                "(the option onError=row reads what is left)"
-            )
-
-
-def refuse_gaps(planned: Sequence[PlannedReplica], groups: Iterable[int]) -> None:
-    """Raise Corrupted if one of `groups` has no replica."""
-    if absent := sorted(set(groups) - {one.group for one in planned}):
-        raise Corrupted(
-            f"no replica of group {', '.join(map(str, absent))} was found; give the data "
-            "directories of all nodes (the option onError=row reads what is there)"
-        )

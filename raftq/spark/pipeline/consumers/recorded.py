@@ -24,7 +24,7 @@ from raftq.endings import CANCELLED
 from raftq.errors import InvalidArgument
 from raftq.spark.analysis.history import History, read_history
 from raftq.spark.connection import Connection
-from raftq.spark.files.remote import remote_nodes, renewing_log_leases
+from raftq.spark.logs.nodes import open_nodes
 from raftq.spark.pipeline.consumers.handling_times import busy_slots, estimate_after
 from raftq.spark.pipeline.consumers.key_order import KeyContention, key_contention
 from raftq.spark.pipeline.consumers.origins import pack
@@ -80,9 +80,9 @@ def open_logs(
     is_cluster = isinstance(source, Connection) or is_url(source)
     if is_cluster and not span.is_bounded:  # `open_recording` refuses a span of a cluster.
         connection = source if isinstance(source, Connection) else Connection.resolve(str(source))
-        nodes = remote_nodes(connection)
-        with renewing_log_leases(nodes):
-            recording = log_files.open_nodes(nodes, queues, str(connection))
+        with ExitStack() as log_leases:
+            nodes = open_nodes(connection, log_leases)
+            recording = log_files.recording_of(nodes, queues, str(connection))
             yield replace(recording, allow_gaps=allow_gaps)
         return
     recording = open_recording(source, queues, allow_gaps=allow_gaps, span=span)

@@ -1,13 +1,13 @@
 """Opens data directories as a `Recording`, the input of `raftq export` and `raftq replay`.
 
-There is one input split for each Raft group; `log_archive` uses the same class. A split reads the group's log,
+There is one input split for each Raft group, also for `log_archive`. A split reads the group's log,
 and merges in what is stored elsewhere: the earlier batches of partitions that moved here from other groups, and
 kept batches, which have outlived their truncated entries. `logs.copies` chooses among copies of a batch.
 """
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
-from functools import cache, partial
+from functools import cache
 from itertools import groupby
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -16,28 +16,31 @@ import pyarrow as pa
 
 from raftq.batch import unpacked_bytes
 from raftq.client.partitions import PartitionClient, StoredBatch
+from raftq.client.reading.absent import NOTHING_ABSENT
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.ids import Micros, Offset
 from raftq.limits import MIB
-from raftq.past.inventory import NodeFiles, data_directories, local_nodes
+from raftq.past.catalog import Catalog
+from raftq.past.inventory import NodeFiles
 from raftq.queue.structures.ranges import RangeSet
-from raftq.spark.logs.absent import find_absent, of_queue
-from raftq.spark.logs.copies import CopyChoice, CopySeries, GroupCopies, choose, find_copies
+from raftq.spark.logs.absent import find_removed, of_queue
+from raftq.spark.logs.copies import CopyChoice, CopySeries, GroupCopies
+from raftq.spark.logs.nodes import NodeSource, open_nodes
 from raftq.spark.logs.plan import (
     ArchivedChunk,
     Chunk,
     KeptChunk,
-    PlannedReplica,
     SegmentChunk,
     catalog_of,
-    distinct_chunks,
     distinct_kept,
     most_recent,
     plan_nodes,
 )
 from raftq.spark.logs.rows import batch_rows, entry_rows
+from raftq.spark.logs.skipped import AbsentInLogs
+from raftq.spark.logs.source import LogSource
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.recordings import duplicate_records
+from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord, read_replica
 from raftq.spark.pipeline.recordings.recording import (
     QueuePartition,
     RecordedQueue,
@@ -180,7 +183,29 @@ def _merged(
         yield from part
 
 
-def with_copies(
+def group_splits(
+    source: LogSource, names: Mapping[int, str], queues: Mapping[str, RecordedQueue]
+) -> Iterator[GroupSplit]:
+    """A split for each group that has partitions of the queues now."""
+    chunks = cache(source.chunks)
+    starts = {
+        (name, partition): absent.known_from
+        for name, queue in queues.items()
+        for partition, absent in queue.absent.items()
+    }
+    splits: dict[int, GroupSplit] = {}
+    for queue_id, name in names.items():
+        for partition, group in enumerate(source.catalog.queues[queue_id].groups):
+            if group not in splits:
+                parts = [SplitPart(chunks(group))]
+                splits[group] = GroupSplit(parts, {}, {}, source.copies.choice, starts=starts)
+            splits[group].names[queue_id] = name
+            splits[group].offsets[name, partition] = None
+    for home, split in splits.items():
+        yield _with_copies(split, home, source.copies.groups, chunks)
+
+
+def _with_copies(
     split: GroupSplit,
     group: int,
     copies: Sequence[GroupCopies],
@@ -239,77 +264,78 @@ def _corrupted_replica(directory: object, problem: str) -> Corrupted:
     )
 
 
-def _replicas(nodes: Sequence[NodeFiles], group: int) -> list[PlannedReplica]:
-    planned = plan_nodes(nodes, frozenset([group]))
-    if not planned:
-        raise InvalidArgument(f"no replica of group {group} was found; name every data directory")
-    for one in planned:
-        if one.replica.problems or one.lost_after:
-            raise _corrupted_replica(
-                one.directory, "; ".join(one.replica.problems) or "a segment is missing"
-            )
-    return planned
+def queue_names(
+    catalog: Catalog, wanted: Sequence[str], where: str, until: int | None = None
+) -> dict[int, str]:
+    """The wanted queues by id, or all. Raises: QueueNotFound.
+
+    A name stands for the newest queue that had it before `until`, even if that queue was deleted since.
+    """
+    names = select(set(catalog.names.values()), wanted, where)
+    return {catalog.queue_id(name, before=until): name for name in names}
+
+
+def recorded_queues(
+    catalog: Catalog,
+    cluster: str,
+    names: Mapping[int, str],
+    records: Mapping[tuple[int, int], DuplicateRecord],
+    absent: AbsentInLogs,
+) -> dict[str, RecordedQueue]:
+    queues = {}
+    for queue_id, name in names.items():
+        queue = catalog.queues[queue_id]
+        partitions = range(len(queue.groups))
+        queues[name] = RecordedQueue(
+            id=f"{cluster}/{queue_id}",
+            partitions=len(partitions),
+            config=queue.config,
+            repeats={n: records[queue_id, n] for n in partitions if (queue_id, n) in records},
+            has_one_window=queue.version == 1,  # Its `dedup_window` has never changed.
+            absent=of_queue(absent, queue_id),
+        )
+    return queues
 
 
 def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
     """Open the wanted queues of local data directories, or all. Raises: InvalidArgument, QueueNotFound, Corrupted."""
     try:
-        nodes = local_nodes(data_directories(paths))
+        nodes = open_nodes(paths)
     except InvalidArgument as error:
         raise InvalidArgument(
             f"{error}, or one export or log archive, or a raftq:// URL"
         ) from error
-    return open_nodes(nodes, wanted, ", ".join(map(str, paths)))
+    return recording_of(nodes, wanted, ", ".join(map(str, paths)))
 
 
-def open_nodes(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) -> Recording:
-    """Open the wanted queues from the files of local or remote nodes.
-
-    A name stands for the newest queue that had it, even if that queue was deleted since.
-
-    Raises: InvalidArgument, QueueNotFound, Corrupted.
-    """
+def recording_of(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) -> Recording:
+    """Open the wanted queues from the files of local or remote nodes. Raises: as `open_directories`."""
     catalog = catalog_of(nodes)
     if not catalog.groups:
         raise InvalidArgument(f"{where} must hold readable metadata of exactly one cluster")
     cluster = next(node.identity.cluster for node in nodes if node.identity)
-    queues, splits = {}, dict[int, GroupSplit]()
-    replicas = cache(partial(_replicas, nodes))
-    records = cache(lambda group: duplicate_records.read_replica(most_recent(replicas(group))))
-    chunks = cache(lambda group: list(distinct_chunks(replicas(group))))
-    names = select(set(catalog.names.values()), wanted, where)
-    groups = {group for name in names for group in catalog.groups_of(catalog.queue_id(name))}
-    groups &= {group for node in nodes for group in node.groups}
-    planned = [one for group in sorted(groups) for one in replicas(group)]
-    copies, kept = find_copies(planned, catalog), list(distinct_kept(planned))
-    choice = choose(copies)
-    # The offsets that were removed by key, or skipped by a standby's promotion. They are no gap.
-    found = find_absent(planned, choice, catalog, [catalog.queue_id(name) for name in names])
-    starts: dict[QueuePartition, int] = {}
-    for name in names:
-        info = catalog.queues[catalog.queue_id(name)]
-        absent = of_queue(found, info.queue)
-        starts |= {(name, number): own.known_from for number, own in absent.items()}
-        # If its options never changed, `dedup_window` tells the duplicates. Otherwise the group's records must.
-        has_one_window, repeats = info.version == 1, {}
-        for partition, group in enumerate(info.groups):
-            if group not in splits:
-                splits[group] = GroupSplit([SplitPart(chunks(group))], {}, {}, choice)
-            splits[group].names[info.queue] = name
-            splits[group].offsets[name, partition] = None
-            if not has_one_window and (record := records(group).get((info.queue, partition))):
-                repeats[partition] = record
-        queues[name] = RecordedQueue(
-            f"{cluster:032x}/{info.queue}",
-            len(info.groups),
-            info.config,
-            {},
-            repeats,
-            has_one_window,
-            absent,
-        )
-    whole = [
-        with_copies(split._replace(starts=starts), group, copies, chunks)
-        for group, split in splits.items()
-    ]
-    return Recording(where, queues, [_with_kept(split, kept) for split in whole])
+    names = queue_names(catalog, wanted, where)
+    groups = frozenset(group for queue in names for group in catalog.groups_of(queue))
+    source = NodeSource(catalog, frozenset(names), plan_nodes(nodes, groups))
+    for one in source.planned:
+        if one.replica.problems or one.lost_after:
+            problem = "; ".join(one.replica.problems) or "a segment is missing"
+            raise _corrupted_replica(one.directory, problem)
+    absent = dict(source.copies.absent)
+    for key, removed in find_removed(source.planned, catalog, names).items():
+        absent[key] = removed | absent.get(key, NOTHING_ABSENT)
+    records = {}
+    records_in = cache(lambda group: read_replica(most_recent(source.groups[group])))
+    for queue in (catalog.queues[queue_id] for queue_id in names):
+        for partition, group in enumerate(queue.groups):
+            if group not in source.groups:
+                raise InvalidArgument(
+                    f"no replica of group {group} was found; name every data directory"
+                )
+            # If its options never changed, `dedup_window` tells the duplicates. Otherwise the records must.
+            if queue.version != 1 and (record := records_in(group).get((queue.queue, partition))):
+                records[int(queue.queue), partition] = record
+    queues = recorded_queues(catalog, f"{cluster:032x}", names, records, absent)
+    kept = list(distinct_kept(source.planned))
+    splits = [_with_kept(split, kept) for split in group_splits(source, names, queues)]
+    return Recording(where, queues, splits)

@@ -1,0 +1,80 @@
+"""The `LogSource` of a log archive. Each task reads one interval, less any entries that the cluster has lost.
+
+A task carries the names of its interval's files. Of the entries, it carries only the newest few, which a running
+archiver has not stored as files yet.
+"""
+
+from collections.abc import Collection, Iterator, Mapping
+from functools import cached_property, partial
+
+from raftq.spark.archived_logs.copies import find_archived_copies, imports_in
+from raftq.spark.archived_logs.events import replays_of
+from raftq.spark.archived_logs.names import names_for_tasks
+from raftq.spark.archived_logs.parts import IntervalPart
+from raftq.spark.archived_logs.selection import ArchivedLogs, with_batches_of
+from raftq.spark.logs.events import EventScan
+from raftq.spark.logs.plan import ArchivedChunk
+from raftq.spark.logs.source import BatchCopies, BatchPortion, TableTask
+from raftq.spark.time_span import TimeSpan
+
+
+class ArchiveSource:
+    """What an archive has of some queues in a span of time, and the `gaps` in that. None selects all."""
+
+    def __init__(
+        self,
+        logs: ArchivedLogs,
+        queues: frozenset[int] | None,
+        span: TimeSpan,
+        *,
+        groups: Collection[int] | None = None,
+        partitions: Collection[int] | None = None,
+    ) -> None:
+        self.logs = logs
+        self.catalog = logs.catalog
+        self.queues = queues
+        self._span = span
+        self._partitions = partitions
+        self._selected, self.gaps = logs.select(queues, span, groups)
+
+    @cached_property
+    def copies(self) -> BatchCopies:
+        return find_archived_copies(self.logs, self._selected.keys(), self.queues, self._span)
+
+    @cached_property
+    def parts_with_batches(self) -> dict[int, list[IntervalPart]]:
+        """By group, the parts that may have selected batches.
+
+        A copy has the time of its original, so a part after the span can hold messages of the span.
+        """
+        by_group = {}
+        for group, selected in self._selected.items():
+            keys = {part.key for part in selected}
+            parts = [
+                part
+                for part in self.logs.parts.get(group, ())
+                if part.key in keys or imports_in(part, self.copies).passed_over
+            ]
+            by_group[group] = with_batches_of(parts, self.queues, self._partitions)
+        return by_group
+
+    def names(self) -> Mapping[int, str]:
+        return names_for_tasks(self.logs.repository, self.catalog.names, self.queues)
+
+    def intervals(self) -> dict[int, list[IntervalPart]]:
+        return self._selected
+
+    def event_tasks(self, scan: EventScan) -> Iterator[TableTask]:
+        for group, selected in self._selected.items():
+            keys = {part.key for part in selected}
+            for replay in replays_of(self.logs.parts.get(group, []), keys):
+                yield partial(replay.read, scan)
+
+    def chunks(self, group: int) -> list[ArchivedChunk]:
+        return [part.chunk() for part in self.parts_with_batches.get(group, ())]
+
+    def portions(self) -> Iterator[BatchPortion]:
+        for parts in self.parts_with_batches.values():
+            for part in parts:
+                choice = imports_in(part, self.copies)
+                yield BatchPortion([part.chunk()], choice, self.copies.absent)
