@@ -1,8 +1,19 @@
 """Accounts for every stored message of every subscription, with code that shares no decision with the broker.
 
-The package is pure: it reads no file and no clock. Audits, the analysis and the simulator use it.
+The state machine may be wrong, in a node and in an audit alike. So this package keeps its own *books* of which
+messages wait, are in flight or are dead. It derives them from the stored batches and the logged commands, and
+treats what the state machine reports as claims that need a reason. It is pure: it reads no file and no clock.
 
-| module | job |
-|---|---|
-| `balance` | a subscription's balance, and its forms as JSON, text and HTML |
+    bookkeeper      follows a group's log, command by command; its docstring has the method
+    publishing      enters a stored batch into the books
+    administration  enters options, subscriptions, purges and the like
+    deliveries      checks deliveries, and the end of each attempt
+    reasons         checks why a message was acknowledged, dead-lettered, discarded or redriven
+    reconcile       compares the books with the state machine's state
+    books, step     the books, and one command while it is checked; `range_map` stores values by offset
+    stretches       adds up the parts of a subscription's history to its `balance`
+
+These rules also serve the simulator's model, which judges the replies that clients get:
+
+    filters, times, duplicates, key_order, limits
 """

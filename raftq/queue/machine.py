@@ -256,6 +256,11 @@ class QueueMachine:
             partition.journal = journal
         return journal
 
+    @property
+    def journal(self) -> Sequence[MessageChange]:
+        """The list of the last `keep_journal`, for a second reader."""
+        return self._state.journal or ()
+
     def admission(self) -> QueueAdmission:
         return QueueAdmission(self._state)
 

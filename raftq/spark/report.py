@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
+from raftq.accounting.balance import Balance
 from raftq.past.coverage import Coverage, Verdict
 from raftq.past.record import utc
 from raftq.spark.timeline import Timeline
@@ -37,6 +38,8 @@ AUDITS: Final = {
     "deliveries": Question("are there no overlapping deliveries?", "messages"),
     "settled": Question("was nothing settled without a delivery?", "messages"),
     "transactions": Question("was every transaction applied whole?", "transactions"),
+    "balance": Question("is every message accounted for, with a valid reason?", "messages"),
+    "rules": Question("did deliveries keep key order, due times and limits?", "messages"),
 }
 
 _COUNTS: Final = ("published", "delivered", "redelivered", "acked", "dead")
@@ -136,6 +139,8 @@ class AuditReport:
     """Where the scans and checks ran: "spark" or "in-process"."""
     queue_names: Mapping[int, str] = field(default_factory=dict, repr=False)
     """By the ids that findings have."""
+    balance: tuple[Balance, ...] = ()
+    """What became of each subscription's messages. It is empty for a backup, and if no log was replayed."""
 
     @property
     def digest(self) -> str | None:
@@ -220,6 +225,7 @@ class AuditReport:
         return {
             "verdict": self.verdict,
             "violations": self.violations,
+            "balance": [each.to_map() for each in self.balance],
             "directories": list(self.directories),
             **({} if self.backup is None else {"backup": self.backup}),
             "version": VERSION,

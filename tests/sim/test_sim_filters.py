@@ -6,6 +6,7 @@ import random
 import pytest
 
 from raftq import levels
+from raftq.accounting.filters import wants
 from raftq.filters import Exact, Matcher, encode_filter
 from raftq.queue.producing import filtering
 from raftq.queue.state.subscription import Subscription
@@ -13,7 +14,7 @@ from raftq.server.dead_letters.foreign_runs import ForeignMessageScan
 from raftq.server.subscriptions import filter_changes
 from raftq.sim.checks import coverage
 from raftq.sim.checks.coverage import ON_A_COPY, CoveragePair
-from raftq.sim.checks.filter_model import WANTED_BY_ALL, wants
+from raftq.sim.checks.filter_model import WANTED_BY_ALL
 from raftq.sim.deployment.setup import ClusterSetup, draw_setup
 from raftq.sim.feature_mix import WORKLOAD_TURNS, FeatureMix, draw_feature_mix, next_seed_for
 from raftq.sim.run import SimPlan, run_plan

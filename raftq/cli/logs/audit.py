@@ -140,7 +140,7 @@ def audit(
     passphrase_file: PassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Check a cluster's logs: checksums, replicas, acknowledgements, deliveries, transactions.
+    """Account for every message in a cluster's logs, and check storage, replicas and deliveries.
 
     Given a log archive, it proves its whole span, and reads only what no earlier audit has read.
     Given a backup, it checks its files, offsets and acknowledged messages, and needs no cluster.
@@ -229,8 +229,13 @@ def _html_writer(path: Path) -> Callable[["AuditReport"], object]:
 
 
 def _show(report: "AuditReport") -> None:
-    from raftq.spark.report import ACTIVITY_COLUMNS, activity_cells  # noqa: PLC0415 - slow to import.
+    # These are slow to import.
+    from raftq.accounting.balance import text_lines  # noqa: PLC0415
+    from raftq.spark.report import ACTIVITY_COLUMNS, activity_cells  # noqa: PLC0415
 
+    if report.balance:
+        for line in (*text_lines(report.balance), ""):
+            print_text(line)
     print_table(
         ("audit", "checked", "violations", "notes", "seconds", "question"),
         [

@@ -178,6 +178,16 @@ class DedupIndex:
         batch = bisect_right(batches, serial, self._first_batch, key=self._end_of)
         return self._offset_of(known) if self._time_of(batch) > now - window else None
 
+    def entries(self) -> Iterator[tuple[bytes, int, int]]:
+        """Yield each id with the offset and the log time of its first message, oldest first."""
+        start = self._first
+        for batch in range(self._first_batch, self._batches.end):
+            stop = self._end_of(batch)
+            for serial in range(start, stop):
+                [offset] = _OFFSET.unpack(self._offsets[serial])
+                yield bytes(self._ids[serial]), offset, self._time_of(batch)
+            start = stop
+
     def without(self, offsets: RangeSet) -> "DedupIndex":
         """Return a copy that lacks the ids of the messages at these offsets."""
         copy = DedupIndex()

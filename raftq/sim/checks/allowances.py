@@ -6,8 +6,8 @@ It follows the options' documentation, so that it does not repeat the state mach
 from fractions import Fraction
 from typing import Final, NamedTuple
 
+from raftq.accounting.limits import InFlightLimits, share
 from raftq.queue.config import QueueConfig
-from raftq.sim.checks.partition_model import NEVER
 from raftq.text.rates import parse_rate
 
 _SECOND: Final = 1_000_000
@@ -37,17 +37,18 @@ class Allowances(NamedTuple):
 
 def allowances(config: QueueConfig, partition: int) -> Allowances:
     def allowance(in_flight: int, rate: int | str, burst: int, parts: int) -> DeliveryAllowance:
-        def share(limit: int) -> int:
-            return max(len(range(partition % parts, limit, parts)), 1)
-
         per_second = parse_rate(rate, "rate")
-        pace = RateLimit(per_second / parts, share(burst or int(per_second))) if rate else None
-        return DeliveryAllowance(share(in_flight) if in_flight else NEVER, pace)
+        tokens = share(burst or max(int(per_second), 1), parts, partition)
+        return DeliveryAllowance(in_flight, RateLimit(per_second / parts, tokens) if rate else None)
 
-    whole = config.max_in_flight, config.delivery_rate, config.delivery_burst
-    key = config.max_in_flight_per_key, config.delivery_rate_per_key, config.delivery_burst_per_key
+    limits = InFlightLimits.of(config, partition)
+    key_rate = config.delivery_rate_per_key, config.delivery_burst_per_key
     parts = config.partitions
-    return Allowances(allowance(*whole, parts), allowance(*key, 1), allowance(*key, parts))
+    return Allowances(
+        whole=allowance(limits.whole, config.delivery_rate, config.delivery_burst, parts),
+        key=allowance(limits.key, *key_rate, 1),
+        keyless=allowance(limits.keyless, *key_rate, parts),
+    )
 
 
 class RateWindows:

@@ -22,6 +22,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from raftq.accounting.times import NEVER
 from raftq.batch import PUBLISH, Batch, key_hash
 from raftq.endings import KEY_DELETED
 from raftq.errors import RaftqError
@@ -38,7 +39,6 @@ from raftq.raft.entry import commands as commands_of
 from raftq.sim.checks import coverage
 from raftq.sim.checks.history import CommittedPublish, publish_of
 from raftq.sim.checks.log_size import LogSize
-from raftq.sim.checks.partition_model import NEVER
 from raftq.sim.checks.replication import ViolationError
 
 MARK_HEADER: Final = "mark"

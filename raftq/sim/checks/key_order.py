@@ -1,14 +1,14 @@
 """Checks per-key FIFO order within one subscription, for the simulator's queue model.
 
-A message may be delivered only if no message of its key is in flight in another delivery, and no earlier
-message of its key is waiting. The second condition is checked when the earlier message is
-delivered: no later one may have been delivered since it became available.
-In an SQS queue, a message is blocked only by earlier messages that are in flight in other deliveries.
+The rules are those of `raftq.accounting.key_order`. This model cannot always know whether an earlier message
+still waits. So it checks rule 2 when the earlier message is delivered: no later one may have been delivered since
+it became available.
 """
 
 from collections import defaultdict
 from collections.abc import Callable
 
+from raftq.accounting.key_order import blocker
 from raftq.sim.checks.replication import ViolationError
 
 
@@ -43,11 +43,15 @@ class KeyOrder:
         for other, holder in list(unacked.items()):
             if not self._is_live(holder):
                 del unacked[other]
-            elif not (first <= holder <= delivery or (is_sqs and other > offset)):
-                raise ViolationError(
-                    f"offset {offset} was delivered in delivery {delivery}, while offset {other} of its "
-                    f"key is in delivery {holder}"
-                )
+        receives = {
+            other: first if first <= holder <= delivery else holder
+            for other, holder in unacked.items()
+        }
+        if (blocking := blocker(receives, offset, first, is_sqs=is_sqs)) is not None:
+            raise ViolationError(
+                f"offset {offset} was delivered in delivery {delivery}, while offset {blocking} of its "
+                f"key is in delivery {unacked[blocking]}"
+            )
         delivered = self._delivered[key]
         for number, highest in reversed(delivered):
             if highest > offset:

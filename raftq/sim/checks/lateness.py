@@ -10,11 +10,12 @@ may jump ahead across entries that a stalled group applies all at once.
 from heapq import heappop, heappush
 from typing import Final
 
+from raftq.accounting.times import NEVER
 from raftq.ids import Offset
 from raftq.machine import Meta
 from raftq.queue.administration.queries import DELAYED
 from raftq.queue.machine import QueueMachine
-from raftq.sim.checks.partition_model import NEVER, PartitionKey
+from raftq.sim.checks.partition_model import PartitionKey
 from raftq.sim.checks.replication import ViolationError
 
 LATE_MICROS: Final = 500_000

@@ -2,7 +2,8 @@
 
 It has the partition's messages, and their state in each subscription. That is derived from commands and
 replies and kept per message, without ranges or queues. It is deliberately naive, so that it does not share
-the bugs of the optimized state machine.
+the bugs of the optimized state machine. The rules for filters, times and duplicates are those of the audits
+(`raftq.accounting`).
 
 Unless they are called virtual, times are log time: the timestamps of Raft entries. A tick is the command
 that fires timers. One tick does a bounded amount of work, so the model often knows only that something may
@@ -15,18 +16,17 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftq import levels
-from raftq.batch import NO_DEDUP, Batch, Buffer, Header, absolute_time, column
+from raftq.accounting.duplicates import DedupWindow
+from raftq.accounting.filters import ValuesByHeader, wants
+from raftq.accounting.limits import is_exhausted
+from raftq.accounting.times import NEVER, StoredBatch, each_time
+from raftq.batch import Batch, Buffer, column
 from raftq.ids import Partition, QueueId
-from raftq.limits import DELAY_MICROS_MAX
-from raftq.machine import ClockLead
-from raftq.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
+from raftq.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
 from raftq.sim.checks.cancellations import UncertainCancellations
-from raftq.sim.checks.filter_model import FILTERED_PREFIX, ValuesByHeader, is_foreign, wants
+from raftq.sim.checks.filter_model import FILTERED_PREFIX, is_foreign
 from raftq.sim.checks.key_order import KeyOrder
 from raftq.sim.checks.replication import ViolationError
-
-NEVER = 1 << 62
-HASH_BYTES = len(NO_DEDUP)
 
 PartitionKey = tuple[QueueId, Partition]
 
@@ -124,14 +124,6 @@ class SubscriptionModel:
         return next_offset - self.start - len(self.unwanted) - self.settled
 
 
-def _log_time(value: int, batch: Header, now: int, lead: ClockLead) -> int:
-    """Convert a delay or a wall time to log time. `lead` is how far that is ahead of the wall clock."""
-    if value <= DELAY_MICROS_MAX:
-        return absolute_time(value, now)
-    by_producer = now + value - batch.base_time
-    return min(lead.log_time_of(value), max(by_producer, value))
-
-
 class PartitionModel:
     """One partition. The dicts by offset omit messages with default values."""
 
@@ -183,8 +175,7 @@ class PartitionModel:
         """When the retention of an SQS queue started."""
         self._unknown_expiry: set[int] = set()
         """Offsets that may expire at any time, because changes of options leave that open."""
-        self._ids: dict[bytes, tuple[int, int]] = {}
-        """The offset and log time of the first message with each dedup id."""
+        self._dedup = DedupWindow()
 
     def is_live(self, delivery: int) -> bool:
         """Whether no tick has expired the delivery yet."""
@@ -201,7 +192,13 @@ class PartitionModel:
             return min(time, 1) if time <= self.ticked else shifted(time)
 
         self._published = list(map(shifted, self._published))
-        self._ids = {known: (first, shifted(at)) for known, (first, at) in self._ids.items()}
+        originals = self._dedup.originals
+        originals.update(
+            {
+                hashed: first._replace(published=shifted(first.published))
+                for hashed, first in originals.items()
+            }
+        )
         for times in self._own_expiries, self._arrivals:
             times.update({offset: shifted(time) for offset, time in times.items()})
         for times in self.dues, self.expiries:
@@ -338,28 +335,31 @@ class PartitionModel:
         for each in self.subscriptions.values():
             each.most_unsettled = max(each.most_unsettled, each.unsettled(self.next_offset))
 
-    def publish(
-        self, batch: Header, body: Buffer, now: int, lead: ClockLead
-    ) -> list[tuple[int, int]]:
+    def publish(self, stored: StoredBatch, level: int) -> list[tuple[int, int]]:
         """Add a batch. Return each duplicate's index in the batch, with its original's offset."""
+        batch, body, now, _ = stored
         base = self.next_offset
         self.next_offset = base + batch.count
         self.keys += column(body, batch, "key_hash") or [0] * batch.count
         priorities = column(body, batch, "priority") or [batch.priority] * batch.count
         self.priorities += [min(each, self.config.priorities - 1) for each in priorities]
-        duplicates = list(self._duplicates(batch, body, base, now))
+        window = self.config.dedup_window_us
+        duplicates = list(self._dedup.publish(stored, base, window=window, level=level).items())
         for position, _ in duplicates:
             self.undeliverable[base + position] = "a duplicate"
         if self.has_filters:
             self._match(body, base)
-        for position, due in enumerate(self._dues(batch, body, now, lead)):
+        for position in stored.late(self.config):
+            for subscription in self.subscriptions.values():
+                subscription.messages[base + position] = late = MessageState(0)
+                late.ended = "late"
+        for position, due in enumerate(each_time(stored.dues(self.config))):
             if due > now:
                 self.dues[base + position] = due
         self._published += [now] * batch.count
-        for offset, end in enumerate(column(body, batch, "expire") or [0] * batch.count, base):
-            if end or batch.ttl:
-                own = _log_time(end, batch, now, lead) or NEVER
-                self._own_expiries[offset] = min(own, now + batch.ttl if batch.ttl else NEVER)
+        for offset, own in enumerate(each_time(stored.own_expiries(self.config)), base):
+            if own < NEVER:
+                self._own_expiries[offset] = own
             if (expiry := self._expiry(offset, now)) < NEVER:
                 self.expiries[offset] = expiry
             if self.config.is_sqs:
@@ -418,37 +418,8 @@ class PartitionModel:
     def may_have_expired(self, offset: int) -> bool:
         return self.expiries.get(offset, NEVER) <= self.ticked or offset in self._unknown_expiry
 
-    def _dues(self, batch: Header, body: Buffer, now: int, lead: ClockLead) -> list[int]:
-        if self.config.ordering != BY_TIME:
-            delay = batch.delay or self.config.delay_us
-            default = now + delay if delay else 0
-            dues = column(body, batch, "due") or [0] * batch.count
-            return [_log_time(due, batch, now, lead) or default for due in dues]
-        window, base = self.config.reorder_window_us, self.next_offset - batch.count
-        walls = column(body, batch, "time") or [batch.base_time] * batch.count
-        times = [lead.log_time_of(wall) for wall in walls]
-        for position, time in enumerate(times):
-            for subscription in self.subscriptions.values() if time < now - window else ():
-                subscription.messages[base + position] = late = MessageState(0)
-                late.ended = "late"
-        return [min(time, now + window) + window for time in times]
-
-    def _duplicates(
-        self, batch: Header, body: Buffer, base: int, now: int
-    ) -> Iterator[tuple[int, int]]:
-        hashes = bytes(column(body, batch, "dedup_hash") or b"")
-        for position in range(len(hashes) // HASH_BYTES):
-            known = hashes[position * HASH_BYTES :][:HASH_BYTES]
-            if known == NO_DEDUP:
-                continue
-            first, since = self._ids.get(known, (0, -NEVER))
-            if since + self.config.dedup_window_us > now:
-                yield position, first
-            else:
-                self._ids[known] = (base + position, now)
-
     def forget_dedup_ids(self) -> None:
-        self._ids.clear()
+        self._dedup.originals.clear()
 
     def problem(self, subscription: SubscriptionModel, offset: int, *, now: int) -> str:
         """Why the message must not be delivered now, or "". The caller checks whether it is in flight."""
@@ -516,6 +487,6 @@ class PartitionModel:
             or (message is not None and message.ended in {"late", "rejected"})
             or (
                 message is not None
-                and 0 < config.delivery_limit <= message.count - len(message.prefetched)
+                and is_exhausted(message.count - len(message.prefetched), config.delivery_limit)
             )
         )

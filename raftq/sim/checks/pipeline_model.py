@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftq.sim.checks.partition_model import NEVER
+from raftq.accounting.times import NEVER
 from raftq.sim.checks.replication import ViolationError
 
 JOBS, DONE, DEAD = QUEUES = ("inbox", "outbox", "dead")

@@ -29,6 +29,7 @@ Rules
 from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Any, NamedTuple
 
+from raftq.accounting.times import NEVER, StoredBatch
 from raftq.batch import IMPORTED, PUBLISH, Buffer, read_header, read_stamp
 from raftq.endings import ACKED_LATE
 from raftq.errors import Busy, RaftqError
@@ -57,7 +58,6 @@ from raftq.sim.checks.lateness import LatenessCheck
 from raftq.sim.checks.offset_bounds import check_offset_bounds
 from raftq.sim.checks.partition_locations import PartitionLocations
 from raftq.sim.checks.partition_model import (
-    NEVER,
     DeliveryState,
     MessageState,
     PartitionKey,
@@ -230,7 +230,8 @@ class QueueModel:
         if (partition := self.partitions.get(where)) is None:
             raise ViolationError(f"{where} took a publish in a group where it is not in service")
         base = partition.next_offset
-        repeated = partition.publish(read_header(body), body, meta.log_time, self._lead)
+        stored = StoredBatch(read_header(body), body, meta.log_time, self._lead)
+        repeated = partition.publish(stored, self._level)
         self._locations.limits[where].published(base)
         if partition.has_filters:
             self._filtered_from.setdefault(where, base)

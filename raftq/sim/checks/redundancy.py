@@ -22,6 +22,7 @@ from functools import partial
 from itertools import filterfalse
 from typing import Final, NamedTuple
 
+from raftq.accounting.times import NEVER
 from raftq.batch import IMPORTED, PUBLISH, read_stamp
 from raftq.env import Clock
 from raftq.errors import RaftqError
@@ -32,7 +33,7 @@ from raftq.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.raft import Entry, Membership
 from raftq.raft.entry import commands
 from raftq.sim.checks.disk_image import AcknowledgedBatch, Messages, ReplicaImage
-from raftq.sim.checks.partition_model import NEVER, PartitionKey, PartitionModel
+from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
 from raftq.sim.checks.queue_model import QueueModel
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.environment.disk import SimDisk

@@ -21,12 +21,13 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from raftq.accounting.times import NEVER
 from raftq.ids import GroupId, Partition, QueueId, SessionId
 from raftq.queue.config import BY_KEY, QueueConfig
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivered
 from raftq.sim.checks.partition_locations import PartitionLocations
-from raftq.sim.checks.partition_model import NEVER, MessageState, PartitionModel
+from raftq.sim.checks.partition_model import MessageState, PartitionModel
 from raftq.sim.fleet.plan import GENEROUS, WorkerPlan
 from raftq.wire.requests import ISOLATE
 

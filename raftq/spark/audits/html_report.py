@@ -12,6 +12,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
+from raftq.accounting.balance import html_table
 from raftq.past.record import utc
 from raftq.spark.report import (
     ACTIVITY_COLUMNS,
@@ -54,6 +55,7 @@ def render_html(report: AuditReport) -> str:
         f"<title>raftq audit: {report.verdict}</title><style>{_STYLE}</style></head><body>",
         f'<h1>raftq audit: <span class="{report.verdict}">{report.verdict}</span></h1>',
         f"<p>{escape(report.summary_line())}<br>Source: {escape(', '.join(report.directories))}</p>",
+        f"<h2>Balance</h2>{html_table(report.balance)}" if report.balance else "",
         _list("Findings", violations),
         *_timeline(report),
         "<h2>Audits</h2>",

@@ -31,6 +31,7 @@ from typing import Final, NamedTuple, Protocol
 import cbor2
 from xxhash import xxh3_128_digest
 
+from raftq.accounting.stretches import History
 from raftq.errors import Corrupted
 from raftq.ids import METADATA_GROUP
 from raftq.log_replay import Replay
@@ -59,7 +60,7 @@ from raftq.spark.shuffle import Shuffle, ShuffleOutput
 from raftq.spark.tasks import TaskRunner
 from raftq.version import VERSION
 
-_FORMAT: Final = f"raftq-audit-summary 4 {VERSION}".encode()
+_FORMAT: Final = f"raftq-audit-summary 5 {VERSION}".encode()
 """This is hashed into a summary's checksum, so that another release's summary fails it (rule 2)."""
 _CHECKSUM_BYTES: Final = 16
 _AUDITS_OF_NODES: Final = ("replicas", "released")
@@ -220,7 +221,7 @@ def _replay(
         steps = steps_of(replay, takewhile(is_whole, entries))
         try:
             events.follow(replay, moved.watch(interval.group, replay.machine, steps))
-            events.last_digest = replay.machine.digest()
+            events.end(replay)
         except Corrupted as error:
             events.fail(error)
     if events.last < interval.last:
@@ -239,6 +240,7 @@ class JoinedResults(NamedTuple):
     activity: HourlyActivity
     failed: set[EntryId]
     """Some entry of each interval with a violation. The report's timeline marks those intervals."""
+    stretches: History
 
 
 def _no_intervals() -> Iterable[AuditedInterval]:
@@ -306,7 +308,11 @@ def audit_intervals(
     )
     messages = sum(log.messages for log in join.logs)
     return JoinedResults(
-        audits=audits, messages=messages, activity=join.activity, failed=tally.failed
+        audits=audits,
+        messages=messages,
+        activity=join.activity,
+        failed=tally.failed,
+        stretches=join.stretches,
     )
 
 
@@ -316,6 +322,7 @@ class _SummaryJoin:
     def __init__(self, tasks: TaskRunner, chosen: Sequence[str]) -> None:
         self.tally = FindingTally()
         self.activity = HourlyActivity()
+        self.stretches = History()
         self.moves = MoveJoin()
         self.logs: list[StoredSummary] = []
         self._interval_ends: dict[int, list[int]] = {}
@@ -369,6 +376,7 @@ class _SummaryJoin:
         if any(name in self._chosen for name in sequences.NAMES):
             tally.merge(producers.check(stored.numbers, self._tasks))
         self.activity.add_totals(events.activity)
+        self.stretches.extend(events.conclude())
         # The producers' sequence numbers have been checked, and would only fill the driver's memory.
         self.logs.append(replace(stored, numbers={}))
 

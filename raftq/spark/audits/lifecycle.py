@@ -1,5 +1,7 @@
 """Runs the audits `deliveries`, `settled` and `transactions`, which check what happened to each message.
 
+The audits of `accounts` share its replay and its summary.
+
 The Raft log stores commands, so a task replays one interval (a range of entries) from a snapshot to get the
 events. It checks them against its own model of each subscription: which messages are in flight in which
 delivery (`held`), and which are finished (acked, dead-lettered or discarded). A delivery must not take a
@@ -28,16 +30,21 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from raftq.accounting.stretches import Stretch
 from raftq.errors import Corrupted
 from raftq.log_replay import AppliedCommand, Replay
 from raftq.past.events import ARRIVED, DECLARED, FINISHED, HELD, LogEvent, changes, open_deliveries
 from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.ranges import RangeSet, union
+from raftq.spark.audits import accounts
+from raftq.spark.audits.accounts import AccountSummary
 from raftq.spark.audits.activity import HourlyActivity
-from raftq.spark.audits.tally import FindingTally, violation
+from raftq.spark.audits.tally import EntryId, FindingTally, violation
 from raftq.spark.report import Finding
 
 NAMES: Final = ("deliveries", "settled", "transactions")
+REPLAYED: Final = (*NAMES, *accounts.NAMES)
+"""The audits that need this replay."""
 
 _ENDS_DELIVERY: Final = frozenset(("acked", "nacked", "expired", "requeued"))
 _FINISHES: Final = frozenset(("acked", "dead", "discarded", FINISHED))
@@ -191,6 +198,7 @@ class EventSummary:
     resets: set[_SubscriptionKey] = field(default_factory=set)
     knows_past: bool = False
     """It began with the models of all earlier intervals, and so needs no assumptions (rule 4)."""
+    accounts: AccountSummary = field(default_factory=AccountSummary)
 
     def follow(self, replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]) -> None:
         """Check the next steps of a replay. Raises: Corrupted."""
@@ -199,13 +207,20 @@ class EventSummary:
             self.activity.since = replay.log_time
             self.first_digest = replay.machine.digest()
             self.opening = list(open_deliveries(replay))
+        steps = self.accounts.watch(self.group, replay.machine, steps)
         try:
             self.check(changes(replay.machine, steps))
         finally:
             self.last = replay.index
         self.activity.finish(replay.log_time, _deliverable_from(replay.machine))
 
+    def end(self, replay: Replay[QueueMachine]) -> None:
+        """Record the state at which the replay has ended."""
+        self.last_digest = replay.machine.digest()
+        self.accounts.close(self.group, replay)
+
     def fail(self, error: Corrupted) -> None:
+        self.accounts.close(self.group, None)
         self.report_in_each_audit(f"the log cannot be replayed: {error}")
         self.activity.finish(until=0, waiting={})
 
@@ -296,7 +311,7 @@ class EventSummary:
         self.tally.add(violation(audit, self.group, key.queue, key.partition, offset, detail))
 
     def report_in_each_audit(self, detail: str, *, is_note: bool = False) -> None:
-        for audit in NAMES:
+        for audit in REPLAYED:
             self.tally.add(Finding.about(audit, None, self.group, detail, is_note=is_note))
 
     def is_followed_by(self, later: "EventSummary") -> bool:
@@ -310,7 +325,14 @@ class EventSummary:
 
         `self.after` must be 0, so that a false assumption is reported instead of being assumed again.
         """
-        if self.is_followed_by(later):
+
+        def accounts_again(summary: AccountSummary) -> AccountSummary:
+            assert again is not None
+            return again(EventSummary(self.group, accounts=summary)).accounts
+
+        follows = self.is_followed_by(later)
+        self.accounts.append(later.accounts, self.tally, again and accounts_again, follows=follows)
+        if follows:
             self._compare_states(later)
         else:
             # The models say nothing about the state after a gap (rule 2).
@@ -336,6 +358,10 @@ class EventSummary:
             del self.subscriptions[key]
         for key, model in later.subscriptions.items():
             self._model(key).append(model)
+
+    def conclude(self) -> list[Stretch]:
+        """End the join of a group's intervals, and return the stretches of its subscriptions."""
+        return self.accounts.conclude(self.tally, EntryId(self.group, self.last))
 
     def models_with_assumptions(self) -> dict[_SubscriptionKey, _SubscriptionModel]:
         """Each subscription's model at its first reset, or at the end if it had none (rule 3)."""
@@ -371,6 +397,7 @@ class EventSummary:
         return vars(self) | {
             "tally": self.tally.plain(),
             "activity": self.activity.plain(),
+            "accounts": self.accounts.plain(),
             "subscriptions": {key: model.plain() for key, model in self.subscriptions.items()},
             "before_reset": {key: model.plain() for key, model in self.before_reset.items()},
         }
@@ -380,6 +407,7 @@ class EventSummary:
         records: dict[str, Any] = {
             "tally": FindingTally.from_plain(values["tally"]),
             "activity": HourlyActivity.from_plain(values["activity"]),
+            "accounts": AccountSummary.from_plain(values["accounts"]),
             "opening": [LogEvent._make(event) for event in values["opening"]],
             "subscriptions": _models_from_plain(values["subscriptions"]),
             "before_reset": _models_from_plain(values["before_reset"]),

@@ -95,6 +95,7 @@ class LogAudit:
             history=tuple(start.to_map() for start in runner.history.beginnings),
             coverage=coverage,
             activity=runner.activity.rows(logs.evidence.catalog.names),
+            balance=runner.stretches.balances(logs.evidence.catalog.names),
             queue_names=logs.evidence.catalog.names,
         )
 

@@ -18,7 +18,7 @@ import os
 import pickle
 import subprocess
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -103,14 +103,18 @@ def machine(
     entries_max: int,
     every: int = CHECKPOINT_ENTRIES,
     tasks: TaskRunner = IN_PROCESS,
+    replayed: Container[int] = (),
 ) -> MachineResult:
     """Replay each node's logs with a different hash seed, and compare the digests.
+
+    A sole replica has nothing to be compared with, and only has to replay. That is known of the groups in `replayed`.
 
     Raises: OSError, subprocess.SubprocessError when a process cannot be started or dies.
     """
     findings: list[Finding] = []
     requests: dict[str, list[_ReplayRequest]] = {}
     commons: dict[int, int] = {}
+    checked = 0
     groups = by_group(member for member in planned if member.group != METADATA_GROUP)
     starts_by_group = _find_starts(groups, tasks)
     for group, members in groups.items():
@@ -143,14 +147,16 @@ def machine(
                 stop=stop,
                 every=every,
             )
-            requests.setdefault(member.node, []).append(request)
+            checked += request.entries
+            if len(members) > 1 or group not in replayed:
+                requests.setdefault(member.node, []).append(request)
     compared = _compare_digests(_replay_all(requests, tasks), findings)
     last_compared = dict(compared)
     covered = sum(max(0, index - commons[group]) for group, index in last_compared.items())
     committed = sum(max(member.marked_through for member in members) for members in groups.values())
     return MachineResult(
         findings=findings,
-        checked=sum(request.entries for of_node in requests.values() for request in of_node),
+        checked=checked,
         compared=len(compared),
         covered=covered,
         unchecked=committed - covered,

@@ -76,7 +76,7 @@ def _advance(
             if state is not None:
                 return SpanReplay(events, moved, state)
             may_save_state = False  # The state is too large, and each try costs a snapshot.
-        events.last_digest = replay.machine.digest()
+        events.end(replay)
         if span.is_last:
             # `switches` are the moves that the metadata group has decided.
             moved.end(events.group, replay.machine, switches)

@@ -23,6 +23,7 @@ from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
+from raftq.accounting.stretches import History
 from raftq.ids import METADATA_GROUP
 from raftq.past.kept_comparison import ComparedReplica, differences
 from raftq.queue.structures.ranges import RangeSet, union
@@ -80,6 +81,9 @@ class AuditRunner:
         """For each partition, the offsets that a log truncation may rightly have removed."""
         self.history = CompactionHistory(beginnings=(), groups=(), checked=0)
         self.activity = HourlyActivity()
+        self.stretches = History()
+        self._replayed_whole: set[int] = set()
+        """The groups that the shared pass has replayed without a failure."""
         self.messages = 0
         """The messages in the longest replica of each group."""
         self.copies = 0
@@ -103,7 +107,7 @@ class AuditRunner:
     def _check_intervals(self, shuffle: Shuffle) -> None:
         chosen = self._options.chosen
         ledgers = self._options.ledgers
-        checks_events = any(name in chosen for name in lifecycle.NAMES)
+        checks_events = any(name in chosen for name in lifecycle.REPLAYED)
 
         def needs_replay(group: int) -> bool:
             if group == METADATA_GROUP:
@@ -147,8 +151,12 @@ class AuditRunner:
         results = replay_spans(work, switches_of(self._logs.evidence.catalog), self._tasks)
         for group, spans in spans_by_group.items():
             joined = lifecycle.EventSummary(group)
+            if spans:
+                self._replayed_whole.add(group)
             for span in spans:
                 result = next(results)
+                if not result.events.last_digest:
+                    self._replayed_whole.discard(group)
                 after = result.events.after
                 if span is spans[0] and after:
                     note = f"checked from entry {after + 1} on; earlier history was compacted"
@@ -157,6 +165,7 @@ class AuditRunner:
                     joined.append(result.events, partial(replay_again, span, self._tasks))
                 if group in self._replayed:
                     self._replayed[group].append(result.moved)
+            self.stretches.extend(joined.conclude())
             self._tally.merge(joined.tally)
             self.activity.add_totals(joined.activity)
 
@@ -316,6 +325,7 @@ class AuditRunner:
             self._logs.planned,
             entries_max=self._options.machine_entries_max,
             tasks=self._tasks,
+            replayed=self._replayed_whole,
         )
         self._tally.extend(result.findings)
         self._tally.count(

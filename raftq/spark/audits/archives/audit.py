@@ -190,6 +190,7 @@ class ArchiveAudit:
             audits=audits,
             coverage=coverage,
             activity=joined.activity.rows(names),
+            balance=joined.stretches.balances(names),
             archive=timeline,
             queue_names=names,
         )

@@ -1,0 +1,196 @@
+"""Reads a queue state machine's state in the form of the books that `raftq.accounting` keeps.
+
+It only translates, and judges nothing.
+"""
+
+from array import array
+from collections.abc import Collection, Iterable
+
+from raftq.accounting.books import (
+    EXPIRED_ALREADY,
+    Account,
+    Death,
+    Hold,
+    Order,
+    PartitionBooks,
+    PartitionKey,
+    uses_keys,
+)
+from raftq.accounting.duplicates import Original
+from raftq.accounting.times import NEVER
+from raftq.endings import SETTLED_BEFORE
+from raftq.ids import Partition as PartitionNumber
+from raftq.ids import QueueId
+from raftq.machine import NO_LEAD, ClockLead
+from raftq.queue.machine import QueueMachine
+from raftq.queue.state import sweeps
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+from raftq.queue.structures.ranges import RangeSet, union
+
+
+class MachineBroker:
+    """Implements `raftq.accounting.books.Broker`."""
+
+    def __init__(self, machine: QueueMachine) -> None:
+        self._machine = machine
+
+    @property
+    def level(self) -> int:
+        return self._machine.level
+
+    @property
+    def lead(self) -> ClockLead:
+        return self._machine.lead or NO_LEAD
+
+    def partitions(self) -> Iterable[PartitionKey]:
+        in_service = [(queue, number) for queue, number, _ in self._machine.partitions()]
+        return [*in_service, *filter(self.is_fenced, self._machine.transits)]
+
+    def has(self, key: PartitionKey) -> bool:
+        return self._find(key) is not None
+
+    def is_fenced(self, key: PartitionKey) -> bool:
+        transit = self._machine.transits.get(key)
+        return transit is not None and transit.export is not None
+
+    def books(self, key: PartitionKey) -> PartitionBooks:
+        partition = self._partition(key)
+        books = PartitionBooks(
+            key,
+            partition.version,
+            partition.config,
+            next_offset=partition.next_offset,
+            move=partition.last_move,
+            is_fenced=self.is_fenced(key),
+            is_sealed=partition.sealed,
+            missing_target=partition.missing_target,
+            floor=partition.bounds.floor,
+        )
+        for name, subscription in partition.subscriptions.items():
+            books.accounts[name] = _account(subscription, partition.next_offset)
+        self.add_facts(books, books.live())
+        for account in books.accounts.values() if books.facts.keys else ():
+            for key_hash, offset in (
+                each for part in account.waiting for each in books.keyed(*part)
+            ):
+                account.by_key.enqueue(key_hash, offset)
+            for start, stop, hold in account.held:
+                for key_hash, offset in books.keyed(start, stop):
+                    # A moved partition brings another group's delivery numbers, which no new receive may equal.
+                    account.by_key.deliver(key_hash, offset, -hold.delivery)
+        for hashed, offset, published in partition.dedup.entries():
+            books.dedup.originals[hashed] = Original(offset, published)
+        return books
+
+    def add_facts(self, books: PartitionBooks, offsets: RangeSet) -> None:
+        partition = self._partition(books.key)
+        timers = partition.timers
+        facts = books.facts
+        if not offsets:
+            return
+        span = (next(iter(offsets))[0], offsets.end)
+        for due, start, stop in timers.scheduled.overlapping(*span):
+            for part in offsets.covered(start, stop):
+                facts.dues.put(*part, due)
+        ends = list(timers.lifetimes.overlapping(*span))
+        for arrival, start, stop in (
+            timers.arrivals.overlapping(*span) if timers.retention_us else ()
+        ):
+            ends.append((arrival + timers.retention_us, start, stop))
+        ends += [(EXPIRED_ALREADY, *part) for part in partition.bounds.annulled.covered(*span)]
+        for expiry, start, stop in ends:
+            for part in offsets.covered(start, stop):
+                for low, high, known in facts.expiries.pieces(*part, NEVER):
+                    if expiry < known:
+                        facts.expiries.put(low, high, expiry)
+        keys = partition.traits.keys if uses_keys(books.config) else None
+        for start, stop in offsets:
+            for part in partition.bounds.removed.covered(start, stop):
+                facts.removed.include(*part)
+            if keys is not None:
+                facts.keys.update(enumerate(keys.values(start, stop), start))
+
+    def retained(self, key: PartitionKey, start: int, stop: int) -> Iterable[tuple[int, int]]:
+        bounds = self._partition(key).bounds
+        first = max(start, bounds.keep_from)
+        return bounds.receivable(first, stop) if first < stop else ()
+
+    def has_dedup_ids(self, key: PartitionKey) -> bool:
+        return len(self._partition(key).dedup) > 0
+
+    def start_of(self, key: PartitionKey, name: str) -> int | None:
+        subscription = self._subscription(key, name)
+        return None if subscription is None else subscription.start
+
+    def is_joining(self, key: PartitionKey, name: str) -> bool:
+        subscription = self._subscription(key, name)
+        return subscription is not None and subscription.is_joining
+
+    def running(self, key: PartitionKey, name: str) -> Collection[int]:
+        subscription = self._subscription(key, name)
+        return {} if subscription is None else _orders(subscription)
+
+    def queued(self, key: PartitionKey, name: str) -> int:
+        subscription = self._subscription(key, name)
+        return 0 if subscription is None else subscription.unfinished
+
+    def awaits_retry(self, key: PartitionKey, name: str, offset: int) -> bool:
+        subscription = self._subscription(key, name)
+        return subscription is not None and any(subscription.delayed.ranges(offset, offset + 1))
+
+    def _find(self, key: PartitionKey) -> Partition | None:
+        queue, number = key
+        transit = self._machine.transits.get(key)
+        if transit is not None and transit.export is not None:
+            return transit.export.partition
+        return self._machine.partition_state(QueueId(queue), PartitionNumber(number))
+
+    def _partition(self, key: PartitionKey) -> Partition:
+        partition = self._find(key)
+        assert partition is not None, f"the state machine has lost partition {key}"
+        return partition
+
+    def _subscription(self, key: PartitionKey, name: str) -> Subscription | None:
+        partition = self._find(key)
+        return None if partition is None else partition.subscriptions.get(name)
+
+
+def _account(subscription: Subscription, end: int) -> Account:
+    account = Account(
+        subscription.name,
+        subscription.start,
+        can_expire=subscription.expires_us > 0,
+        is_leaving=subscription.is_running(sweeps.REMOVE),
+        waiting=union(subscription.finished.missing(subscription.start, end)),
+        forwarding=union(subscription.dead.forwarding),
+        orders=_orders(subscription),
+    )
+    account.set_filter(subscription.filter)
+    attempted = list(subscription.ready_queue.tried(0, end))
+    for delivery, flight, span in subscription.in_flight.overlapping(0, end):
+        account.held.put(span.start, span.stop, Hold(delivery, flight.deadline))
+        attempted.append(span)
+    for due, span in subscription.delayed.overlapping(0, end):
+        account.retries.put(span.start, span.stop, due)
+        attempted.append(span)
+    for span in attempted:
+        if span.failures:
+            account.failures.put(span.start, span.stop, span.failures)
+    for dead in subscription.dead.overlapping(0, end):
+        account.dead.put(dead.start, dead.stop, Death(dead.reason, dead.delivery_count))
+    if subscription.is_joining:
+        account.unjoined = union(subscription.discarded_ranges.get(SETTLED_BEFORE, ()))
+    account.ended_before = end - account.start - account.waiting.count() - account.dead.count
+    return account
+
+
+def _orders(subscription: Subscription) -> dict[int, Order]:
+    """The unfinished sweeps that a caller has asked for. The state machine's own have no request."""
+    orders = {}
+    for each in subscription.sweeps:
+        if each.action < sweeps.REMOVE and each.stage != sweeps.DONE:
+            edges = array("Q", each.ranges)
+            ranges = tuple(zip(edges[::2], edges[1::2], strict=True))
+            orders[each.request] = Order(each.action, each.stop, each.reason, ranges)
+    return orders

@@ -1,0 +1,136 @@
+"""Runs the audits `balance` and `rules`, which account for every message with the books of `raftq.accounting`.
+
+`lifecycle` calls it, so that both share one replay. An interval opens its books from its snapshot, and reconciles
+them with the state at its end. The join compares that state's digest with the next snapshot's.
+
+Rules:
+
+1. If the books agree with the state, the summary has only counts and findings, and is cheap to save.
+2. If they disagree, the next snapshot has the fault too, and books that were opened from it would hide or repeat
+   it. So the next interval is replayed with these books. Only the last disagreements of a log count, which are
+   those that one replay of the whole log would find.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from copy import deepcopy
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raftq.accounting.bookkeeper import Bookkeeper
+from raftq.accounting.step import BALANCE, RULES, Violation
+from raftq.accounting.stretches import History, Stretch
+from raftq.log_replay import AppliedCommand, Replay
+from raftq.past.broker import MachineBroker
+from raftq.queue.machine import QueueMachine
+from raftq.spark.audits.tally import EntryId, FindingTally
+from raftq.spark.report import Finding
+
+NAMES: Final = (BALANCE, RULES)
+
+Again = Callable[["AccountSummary"], "AccountSummary"]
+"""Replays an interval once more, into the given summary."""
+
+
+@dataclass
+class AccountSummary:
+    """What the books say about consecutive entries of a group."""
+
+    tally: FindingTally = field(default_factory=FindingTally)
+    history: History = field(default_factory=History)
+    """The stretches that ended within the entries."""
+    closing: list[Stretch] = field(default_factory=list)
+    """The stretches that were current after them."""
+    disagreements: FindingTally = field(default_factory=FindingTally)
+    """Where the state differed from the books then."""
+    bookkeeper: Bookkeeper | None = None
+    """It is kept while the replay runs, and afterwards if there are disagreements. It is never saved."""
+
+    def watch(
+        self, group: int, machine: QueueMachine, steps: Iterable[AppliedCommand]
+    ) -> Iterator[AppliedCommand]:
+        """Check and pass on the steps. Their consumer must keep the machine's journal, and empty it after each."""
+        broker = MachineBroker(machine)
+        if self.bookkeeper is None:
+            self.bookkeeper = Bookkeeper(broker)
+        bookkeeper = self.bookkeeper
+        for step in steps:
+            reply = step.applied.reply
+            bookkeeper.follow(broker, step.meta, step.header, step.body, reply, machine.journal)
+            if bookkeeper.violations:
+                self.tally.extend(_finding(group, each) for each in bookkeeper.violations)
+                bookkeeper.violations.clear()
+            yield step
+
+    def close(self, group: int, replay: Replay[QueueMachine] | None) -> None:
+        """End the interval. Without `replay`, that has failed."""
+        bookkeeper = self.bookkeeper
+        if bookkeeper is None:
+            return
+        if replay is None:
+            self.closing, _ = bookkeeper.close(None, now=0)
+        else:
+            self.closing, found = bookkeeper.close(MachineBroker(replay.machine), replay.log_time)
+            for each in found:
+                text = f"after entry {replay.index}: {each.text}"
+                self.disagreements.add(_finding(group, each._replace(text=text)))
+        self.history = bookkeeper.history
+        self.tally.checked.update(bookkeeper.checked)
+        bookkeeper.history = History()
+        bookkeeper.checked.clear()
+        if not self.disagreements.violations:
+            self.bookkeeper = None
+
+    def append(
+        self, later: "AccountSummary", tally: FindingTally, again: Again | None, *, follows: bool
+    ) -> None:
+        """Include a later interval, and add its findings to `tally`."""
+        if follows and again is not None and self.bookkeeper is not None:
+            # These books go on, so the later interval's closing replaces this one (rule 2).
+            later = again(AccountSummary(bookkeeper=deepcopy(self.bookkeeper)))
+        else:
+            tally.merge(self.disagreements)
+            self.history.extend(each._replace(close="interrupted") for each in self.closing)
+            if again is not None and later.disagreements.violations and later.bookkeeper is None:
+                later = again(AccountSummary())
+        tally.merge(later.tally)
+        self.history.extend(later.history)
+        self.closing = later.closing
+        self.disagreements = later.disagreements
+        self.bookkeeper = later.bookkeeper
+
+    def conclude(self, tally: FindingTally, last: EntryId) -> list[Stretch]:
+        """End a group's join at the entry `last`. Adds what still disagrees to `tally`, and returns all stretches."""
+        tally.merge(self.disagreements)
+        if self.disagreements.violations:
+            tally.failed.add(last)
+        return [*self.history, *self.closing]
+
+    def plain(self) -> list[Any]:
+        """The summary as values that CBOR can encode."""
+        return [self.tally.plain(), list(self.history), self.closing, self.disagreements.plain()]
+
+    @classmethod
+    def from_plain(cls, values: list[Any]) -> "AccountSummary":
+        tally, history, closing, disagreements = values
+        return cls(
+            tally=FindingTally.from_plain(tally),
+            history=History(map(Stretch._make, history)),
+            closing=[Stretch._make(stretch) for stretch in closing],
+            disagreements=FindingTally.from_plain(disagreements),
+        )
+
+
+def _finding(group: int, violation: Violation) -> Finding:
+    detail = violation.text
+    if violation.subscription:
+        detail += f" (subscription {violation.subscription})"
+    return Finding(
+        audit=violation.audit,
+        is_note=False,
+        node=None,
+        group=group,
+        queue=violation.queue,
+        partition=violation.partition,
+        offset=violation.offset,
+        detail=detail,
+    )

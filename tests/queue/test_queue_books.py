@@ -1,0 +1,192 @@
+"""The audit's books accept what the state machine does, and catch it when it is wrong in replay and node alike."""
+
+from itertools import groupby
+
+import pytest
+from queue_random import KINDS, random_log
+from queue_world import QUEUE, SECOND, Client, World
+from support.books import audited
+
+from raftq.accounting.balance import Balance
+from raftq.accounting.stretches import History
+from raftq.filters import Matcher
+from raftq.limits import FEATURE_LEVEL
+from raftq.log_replay import AppliedCommand
+from raftq.machine import Applied
+from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
+from raftq.queue.commands.activate import encode_activate_level
+from raftq.queue.commands.offsets import encode_cancel
+from raftq.queue.consuming import requeueing
+from raftq.queue.ordering.outstanding_keys import OutstandingKeys
+from raftq.queue.producing import delivery_options
+from raftq.queue.state.dedup import DedupIndex
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.throttle import Throttle
+
+WHOLE = 10**9
+
+
+def apply(replay, entries):
+    for meta, header, body in (command for entry in entries for command in entry):
+        if body is None:
+            replay.machine.leader_changed(meta, header)
+            yield AppliedCommand(meta, b"", b"", Applied(None))
+        else:
+            yield AppliedCommand(meta, header, body, replay.machine.apply(meta, header, body))
+        replay.index, replay.log_time = meta.index, meta.log_time
+
+
+def audit(world, every=WHOLE, hidden=0):
+    entries = [list(entry) for _, entry in groupby(world.log, lambda command: command[0].index)]
+    findings, stretches = audited(entries, every, apply=apply, hidden=hidden)
+    return findings, History(stretches).balances({})
+
+
+def world_with(**options):
+    world = World(configure=False)
+    world.apply(encode_activate_level(FEATURE_LEVEL))
+    world.configure(**options)
+    return world
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [range(len(KINDS)), pytest.param(range(len(KINDS), 300), marks=pytest.mark.soak)],
+    ids=str,
+)
+def test_random_commands_add_up_wherever_the_intervals_end(seeds):
+    for seed in seeds:
+        world = random_log(seed, 200)
+        findings, balances = audit(world)
+        assert findings == [], seed
+        assert sum(each.acknowledged for each in balances) > 0
+        assert not any(each.unchecked or each.unexplained for each in balances), seed
+        assert audit(world, every=23) == ([], balances), seed
+
+
+def shop():
+    """Orders that end in most of the ways that there are."""
+    world = world_with(delivery_limit=2, dedup_window=60, on_expiry="discard")
+    world.operate(
+        commands.encode_subscribe,
+        subscription="billing",
+        start="latest",
+        filter='{"type":["paid"]}',
+    )
+    client = Client(world)
+    world.publish(4, headers=[{"type": "paid"}, {"type": "new"}] * 2)
+    delivery = client.take(4)
+    client.ack(delivery, (0, 2))
+    client.nack(delivery, (2, 3), reject=True)
+    client.nack(delivery, (3, 4))
+    client.nack(client.take())
+    world.publish(2, dedup_hashes=[b"d" * 16] * 2)
+    world.publish(1, ttl_us=5 * SECOND)
+    world.publish(2, delay_us=60 * SECOND)
+    world.apply(encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[7]))
+    world.tick(3)
+    client.receive()
+    world.tick(3)
+    return world
+
+
+def keyed():
+    world = world_with(ordering="key")
+    client = Client(world)
+    for _ in range(3):
+        world.publish(1, keys=[b"one account"])
+        client.receive(1)
+    return world
+
+
+def limited():
+    world = world_with(max_in_flight=2)
+    world.publish(5)
+    Client(world).receive(5)
+    return world
+
+
+def expiring():
+    world = world_with(message_ttl=60, backoff=8)
+    world.publish(2)
+    client = Client(world)
+    client.nack(client.take(1))
+    world.tick(2)
+    client.receive()
+    return world
+
+
+def test_the_balance_has_every_ending():
+    assert audit(shop()) == (
+        [],
+        (
+            Balance(
+                QUEUE, "billing", stored=9, discarded={"filtered": 6, "repeated": 1}, waiting=2
+            ),
+            Balance(
+                QUEUE,
+                "default",
+                stored=9,
+                acknowledged=2,
+                dead=2,
+                discarded={"repeated": 1, "cancelled": 1},
+                waiting=3,
+            ),
+        ),
+    )
+
+
+def test_what_ended_in_compacted_history_is_unchecked():
+    findings, (billing, default) = audit(shop(), every=10, hidden=1)
+    assert findings == []
+    assert (billing.stored, billing.unchecked, billing.unexplained) == (9, 2, 0)
+    assert (default.stored, default.acknowledged, default.unchecked, default.dead) == (9, 0, 2, 2)
+
+
+def drop_in_silence(partition, subscription, start, stop, **_):
+    subscription.finished.add(start, stop)
+
+
+def expiries_after(seconds):
+    return lambda _config, header, _body, base, clock: [
+        (clock.now + seconds * SECOND, base, base + header.count)
+    ]
+
+
+BUGS = {
+    "are gone without a reason": (expiring, Partition, "enqueue", drop_in_silence),
+    "but it has 0 to deliver": (expiring, Partition, "enqueue", lambda *_: None),
+    "but they match the filter": (shop, Matcher, "match_counting", lambda *_: (0b01, 0)),
+    "do not match the filter": (shop, Matcher, "match_counting", lambda *_: (0b11, 0)),
+    "are duplicates by their dedup id": (shop, DedupIndex, "publish", lambda *_, **__: ()),
+    "had not reached the limit": (shop, Partition, "delivery_limit", 1),
+    "which is the limit, but still wait": (shop, Partition, "delivery_limit", 3),
+    "were not due to expire": (expiring, delivery_options, "_expiries", expiries_after(1)),
+    "have a wrong expiry time": (expiring, delivery_options, "_expiries", expiries_after(99)),
+    "before they were due": (shop, delivery_options, "_dues", lambda *_: []),
+    "microseconds before they were due": (expiring, requeueing, "_backoff", lambda *_: SECOND),
+    "another delivery had offset 0": (keyed, OutstandingKeys, "has", lambda *_: False),
+    "the partition's limit is 2": (limited, Throttle, "room", lambda *_: 5),
+}
+
+
+@pytest.mark.parametrize("text", BUGS)
+def test_a_wrong_state_machine_is_caught_wherever_the_intervals_end(text, monkeypatch):
+    story, *bug = BUGS[text]
+    world = story()
+    assert audit(world)[0] == []
+    monkeypatch.setattr(*bug)
+    findings, balances = audit(world)
+    assert any(text in each for each in findings), findings
+    for every in 1, 4:
+        assert audit(world, every) == (findings, balances)
+
+
+def test_a_silent_loss_is_unexplained_and_counts_once(monkeypatch):
+    world = expiring()
+    monkeypatch.setattr(Partition, "enqueue", drop_in_silence)
+    findings, [balance] = audit(world)
+    assert (len(findings), balance.waiting, balance.unexplained) == (1, 0, 2)
+    for every in 1, 2, 3:
+        assert audit(world, every) == (findings, (balance,))
