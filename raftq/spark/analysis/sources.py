@@ -204,7 +204,11 @@ def _read_part(
 
 
 class LogReadPlan:
-    """The reads of data directories or a cluster, one for each group. They begin where the logs do."""
+    """The reads of data directories or a cluster, one for each group. They begin where the logs do.
+
+    A cluster's messages come from its log files too. A client sees no deleted queues, and needs the keys of
+    encrypted ones. Its log leases end with `log_leases`, or a few analyses in a row would use up a user's quota.
+    """
 
     archive_end: int | None = None
     latest_time: int | None = None

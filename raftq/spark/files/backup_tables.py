@@ -27,7 +27,6 @@ from raftq.spark.files.options import FileOptions
 from raftq.spark.logs.rows import BatchRow, EntryRow
 from raftq.spark.logs.source import TableTask
 from raftq.spark.tables import BATCHES, MESSAGES
-from raftq.spark.time_span import TimeSpan
 
 _OF_LOGS: Final = frozenset(
     {"node", "group", "index", "term", "chain", "chain_ok", "marked", "arrival", "imported"}
@@ -43,27 +42,21 @@ class BackupScan:
     """Turns one task's pieces into Arrow record batches."""
 
     location: BackupLocation
-    table: str
+    options: FileOptions
     schema: pa.Schema
-    fails: bool
-    """Whether damage raises. Otherwise it gives a row with an `error`."""
-    rows_at_once: int
-    all_copies: bool
-    """Whether batches that do not count give rows too, with `chosen` false."""
     states: Mapping[BackupPartition, Sequence[str]]
     """The parts of each partition's saved state."""
-    span: TimeSpan
 
     def read(self, portion: Sequence[BackupShare]) -> Iterator[pa.RecordBatch]:
-        """Yield the rows of one task's pieces. Raises: Corrupted, if `fails` is set; OSError."""
+        """Yield the rows of one task's pieces. Raises: Corrupted, if the read fails on errors; OSError."""
         repository = self.location.open()
         stored = [field for field in self.schema if field.name not in _OF_LOGS]
         # Without a column, a record batch has no length.
         schema = pa.schema(stored or [("queue", pa.int64())])
-        columns = message_columns if self.table == MESSAGES else batch_columns
+        columns = message_columns if self.options.table == MESSAGES else batch_columns
         for place, pieces in portion:
             rows = self._chosen_rows(repository, place, pieces)
-            for found in columns(rows, schema, self.rows_at_once):
+            for found in columns(rows, schema, self.options.rows_at_once):
                 yield self._widened(found, {"group": place.group, "marked": True})
 
     def _chosen_rows(
@@ -75,7 +68,7 @@ class BackupScan:
             for row in self._rows(repository, place, piece):
                 if row.error or row.stamp.base_offset + row.stamp.count - 1 not in beyond_cut:
                     yield row
-                elif self.all_copies:
+                elif self.options.all_copies:
                     yield row._replace(chosen=False)
 
     def _skipped(self, repository: BackupRepository, place: BackupPartition) -> OffsetSet:
@@ -86,7 +79,7 @@ class BackupScan:
             pieces = self._all_pieces(repository, place) if may_lack_record(state) else []
             return shares.absent_offsets(repository, place, state, pieces).skipped
         except Corrupted as error:
-            if self.fails:
+            if self.options.fails:
                 raise shares.damaged(str(self.location.name), place, error) from error
             return OffsetSet()
 
@@ -104,7 +97,7 @@ class BackupScan:
         try:
             found = shares.read_piece(repository, place, piece)
         except Corrupted as error:
-            if self.fails:
+            if self.options.fails:
                 raise shares.damaged(str(self.location.name), place, error) from error
             count = sum(stop - start for start, stop in piece.ranges)
             stamp = batch.Stamp(*where, Offset(piece.ranges[0][0]), count, batch.IMPORTED)
@@ -114,7 +107,7 @@ class BackupScan:
             return
         needs_contents = not _CONTENTS.isdisjoint(self.schema.names)
         for (offset, time, stored), packed in found:
-            if not self.span.includes(time):
+            if not self.options.span.includes(time):
                 continue
             data, header = batch.unpacked(stored, packed) if needs_contents else (stored, packed)
             # A backup has no publish headers (stamps), so this makes that of an imported batch.
@@ -158,14 +151,5 @@ def plan_tasks(
     ]
     location = location._replace(name=manifest.name)
     states = {place: saved.state for place, saved in partitions}
-    scan = BackupScan(
-        location,
-        options.table,
-        schema,
-        options.fails,
-        options.rows_at_once,
-        options.all_copies,
-        states,
-        options.span,
-    )
+    scan = BackupScan(location, options, schema, states)
     return [partial(scan.read, selected[part]) for part in shares.pack(s.weight for s in selected)]

@@ -23,7 +23,7 @@ class FileOptions(NamedTuple):
     """The parsed options. A selection of None selects everything.
 
     `fails` is `onError=fail`: damage raises an error instead of giving a row. `once` is `replicas=one`: each entry
-    is read from only one replica.
+    is read from only one replica. With `all_copies`, batches that do not count give rows too, with `chosen` false.
     """
 
     paths: tuple[str, ...]

@@ -4,7 +4,7 @@ The reader accepts no pushed filters. Spark shares one planned read between all 
 `load()`, so the filter of one query would remove rows from the others. Options select instead.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
@@ -55,7 +55,15 @@ class RaftqReader(DataSourceReader):
         self.schema = schema
 
     def partitions(self) -> list[InputPartition]:
-        tasks = plan_table(self.options, arrow_schema(self.schema))
+        options = self.options
+        schema = arrow_schema(self.schema)
+        stored = open_source(options.paths, options.backup)
+        if isinstance(stored, BackupLocation):
+            tasks = plan_tasks(stored, options, schema)
+        elif isinstance(stored, ArchiveRepository):
+            tasks = _archive_tasks(stored, options, schema)
+        else:
+            tasks = _node_tasks(options, schema)
         return list(map(InputPartition, tasks))
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
@@ -64,20 +72,11 @@ class RaftqReader(DataSourceReader):
             yield from partition.value()
 
 
-def plan_table(options: FileOptions, schema: pa.Schema) -> list[TableTask]:
-    """Raises: Corrupted for a gap, if the read fails on errors; RaftqError, OSError."""
-    stored = open_source(options.paths, options.backup)
-    if isinstance(stored, BackupLocation):
-        return plan_tasks(stored, options, schema)
-    if isinstance(stored, ArchiveRepository):
-        return _archive_tasks(stored, options, schema)
-    return _node_tasks(options, schema)
-
-
 def log_tasks(source: LogSource, options: FileOptions, schema: pa.Schema) -> list[TableTask]:
     """The tasks of the table `events`, `messages` or `batches`, which every source of logs has."""
     if options.table != EVENTS:
-        return _scan_tasks(source, source.portions(), options, schema)
+        table = TableScan(options, schema, source.queues, source.names())
+        return [partial(table.read, portion) for portion in source.portions()]
     scan = EventScan(
         schema,
         fails=options.fails,
@@ -88,23 +87,6 @@ def log_tasks(source: LogSource, options: FileOptions, schema: pa.Schema) -> lis
         span=options.span,
     )
     return list(source.event_tasks(scan))
-
-
-def _scan_tasks(
-    source: LogSource, portions: Iterable[BatchPortion], options: FileOptions, schema: pa.Schema
-) -> list[TableTask]:
-    scan = TableScan(
-        options.table,
-        schema,
-        fails=options.fails,
-        rows_at_once=options.rows_at_once,
-        queues=source.queues,
-        partitions=options.partitions,
-        names=source.names(),
-        all_copies=options.all_copies,
-        span=options.span,
-    )
-    return [partial(scan.read, portion) for portion in portions]
 
 
 def _archive_tasks(
@@ -142,6 +124,6 @@ def _node_tasks(options: FileOptions, schema: pa.Schema) -> list[TableTask]:
     if options.table == ENTRIES:
         _, choice, absent = source.copies if has_batches else ([], choose(()), {})
         packed = plan.portions(source.planned, once=options.once, with_kept=False)
-        portions = [BatchPortion(chunks, choice, absent) for chunks in packed]
-        return _scan_tasks(source, portions, options, schema)
+        table = TableScan(options, schema, source.queues, source.names())
+        return [partial(table.read, BatchPortion(chunks, choice, absent)) for chunks in packed]
     return log_tasks(source, options, schema)

@@ -13,11 +13,11 @@ import pyarrow as pa
 from raftq.errors import Corrupted
 from raftq.spark.files.columns import batch_columns, entry_columns
 from raftq.spark.files.messages import message_columns
+from raftq.spark.files.options import FileOptions
 from raftq.spark.logs import plan
 from raftq.spark.logs.rows import BatchRow, EntryRow, batch_rows, entry_rows, with_runs
 from raftq.spark.logs.source import BatchPortion
 from raftq.spark.tables import ENTRIES, MESSAGES
-from raftq.spark.time_span import TimeSpan
 
 _RUNS: Final = frozenset(("run_offset", "run_count", "run_digest", "batches"))
 _CONTENTS: Final = _RUNS | {"body", "body_hash", "digest", "headers", "key"}
@@ -28,37 +28,31 @@ _CONTENTS: Final = _RUNS | {"body", "body_hash", "digest", "headers", "key"}
 class TableScan:
     """Turns one task's share of the logs into Arrow record batches."""
 
-    table: str
+    options: FileOptions
     schema: pa.Schema
-    fails: bool
-    """Whether damage raises. Otherwise it gives a row with an `error`."""
-    rows_at_once: int
     queues: frozenset[int] | None
-    partitions: frozenset[int] | None
     names: Mapping[int, str]
-    all_copies: bool
-    span: TimeSpan
 
     def read(self, portion: BatchPortion) -> Iterator[pa.RecordBatch]:
-        """Yield the rows of one task's portion of the logs. Raises: Corrupted, if `fails` is set."""
+        """Yield the rows of one task's portion of the logs. Raises: Corrupted, if the read fails on errors."""
         columns = frozenset(self.schema.names)
         entries = (self._checked(row) for chunk in portion.chunks for row in entry_rows(chunk))
-        if self.table == ENTRIES:
+        if self.options.table == ENTRIES:
             if "batches" in columns:
                 entries = (
                     row._replace(batches=tuple(self._batches(row, columns, portion)))
                     for row in entries
                 )
-            return entry_columns(entries, self.schema, self.rows_at_once)
+            return entry_columns(entries, self.schema, self.options.rows_at_once)
         batches = (batch for row in entries for batch in self._batches(row, columns, portion))
-        if self.span.is_bounded:
+        if self.options.span.is_bounded:
             batches = (batch for batch in batches if self._is_in_span(batch))
-        if not self.all_copies:
+        if not self.options.all_copies:
             batches = (batch for batch in batches if batch.chosen)
-        if self.table == MESSAGES:
+        if self.options.table == MESSAGES:
             batches = (batch for batch in batches if not batch.body_released)  # Not compacted.
-            return message_columns(batches, self.schema, self.rows_at_once)
-        return batch_columns(batches, self.schema, self.rows_at_once)
+            return message_columns(batches, self.schema, self.options.rows_at_once)
+        return batch_columns(batches, self.schema, self.options.rows_at_once)
 
     def _batches(
         self, row: EntryRow, columns: frozenset[str], portion: BatchPortion
@@ -66,13 +60,14 @@ class TableScan:
         found = batch_rows(
             row,
             # Messages are decoded only from batches whose checksum is right.
-            check=self.table == MESSAGES or not columns.isdisjoint(("checksum_ok", "batches")),
+            check=self.options.table == MESSAGES
+            or not columns.isdisjoint(("checksum_ok", "batches")),
             contents=not columns.isdisjoint(_CONTENTS),
             queues=self.queues,
-            partitions=self.partitions,
+            partitions=self.options.partitions,
         )
         for batch in found:
-            if self.fails and batch.error:
+            if self.options.fails and batch.error:
                 raise Corrupted(f"{_position(row)}: {batch.error}")
         found = [
             each if portion.is_chosen(row.chunk.group, each.stamp) else each._replace(chosen=False)
@@ -84,10 +79,10 @@ class TableScan:
 
     def _is_in_span(self, batch: BatchRow) -> bool:
         """Whether a batch is in the chosen time. An unreadable one has no time, and its error must show."""
-        return batch.log_time is None or self.span.includes(batch.log_time)
+        return batch.log_time is None or self.options.span.includes(batch.log_time)
 
     def _checked(self, row: EntryRow) -> EntryRow:
-        if self.fails and (row.error or row.chain_ok is False):
+        if self.options.fails and (row.error or row.chain_ok is False):
             raise Corrupted(f"{_position(row)}: {row.error or 'its hash chain does not verify'}")
         return row
 

@@ -55,7 +55,7 @@ def open_log_archive(
     gaps = [*source.gaps, *missing.values()]
     if gaps and not allow_gaps:
         names = _without_gaps(logs, names, span, missing, failures)
-        source.queues = frozenset(names)
+        source.queues = frozenset(names)  # This must precede the first use of its batches.
         gaps = []
     # The copy that a partition's move to another group has made can then replace a missing original.
     logs.leave_out(missing.keys())
