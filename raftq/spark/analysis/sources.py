@@ -248,12 +248,14 @@ class LogReadPlan:
         if not any(starts):
             return ReadRound()
         options = self._options._replace(table=MESSAGES, span=TimeSpan(until=max(starts) + 1))
-        # At that earlier time, a name may have belonged to another queue.
-        if self.queues is not None:
-            options = options._replace(queues=frozenset(map(str, self.queues)))
-        # The files are scanned again, because a running node may have compacted them during the first round.
         gaps: list[RaftqError] = []
-        source = select_nodes(options, lambda error, _rest: gaps.append(error), self._log_leases)
+        # The files are scanned again, because a running node may have compacted them during the first round.
+        source = select_nodes(
+            options,
+            lambda error, _rest: gaps.append(error),
+            self._log_leases,
+            queues=self.queues,  # At that earlier time, a name may have belonged to another queue.
+        )
         tasks = log_tasks(source, options._replace(fails=not gaps), arrow_schema(_MESSAGES))
         return ReadRound([partial(_read_messages, task) for task in tasks])
 

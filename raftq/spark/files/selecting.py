@@ -35,10 +35,11 @@ def select_nodes(
     log_leases: ExitStack | None = None,
     *,
     needs_catalog: bool = True,
+    queues: frozenset[int] | None = None,
 ) -> NodeSource:
     """Scan the selected replicas. The catalog, the list of queues and groups, takes a replay of the metadata.
 
-    Raises: RaftqError, OSError.
+    `queues` are ids that replace the names in `options`. Raises: RaftqError, OSError.
     """
     nodes = open_nodes(options.connection or options.paths, log_leases)
     for node in nodes:
@@ -48,7 +49,8 @@ def select_nodes(
         for conflict in one_cluster(nodes).conflicts:
             raise ClusterMismatch(conflict)
     catalog = plan.catalog_of(nodes) if needs_catalog else Catalog({}, {})
-    queues = options.queue_ids(catalog)
+    if queues is None:
+        queues = options.queue_ids(catalog)
     labels = [node.label for node in nodes]
     if unknown := sorted((options.nodes or frozenset()).difference(labels)):
         raise InvalidArgument(f"there is no node {unknown[0]!r}; found {', '.join(labels)}")
