@@ -11,13 +11,13 @@ or on the user's Spark cluster.
     usage.py     adds up the cluster's usage metering records
     analysis/    the table `attempts`, and what is computed from it
     audits/      audits data directories and, in audits/archives/, a log archive
-    archived_logs/  reads a log archive
-    files/       the data source's reads of data directories, log archives and backups
+    files/       the data source's reads of files; its options select the logs of an analysis too
     pipeline/    the live source, the sink, export and replay
     replay_names.py  the placeholder in a replay's command, and the names of the queues that it creates
     opening.py   tells log archives and backups from data directories
-    backups/     reads and audits a backup
-    logs/        reads Raft logs from data directories
+    backups/     reads and audits a backup, which has partitions and no log
+    logs/        `LogSource`, the interface to Raft logs, and its adapter for directories and clusters
+    archived_logs/  its adapter for a log archive
     connection.py  how a driver or an executor reaches a cluster, with the requests in client.py
     datasets.py  the map-reduce layer, with routing.py and parquet_bytes.py
     tasks.py     runs functions on executors, and task_errors.py returns their errors; shuffle.py groups

@@ -3,6 +3,9 @@
 There are two adapters: `nodes.NodeSource` for data directories and running clusters, and
 `archived_logs.source.ArchiveSource` for a log archive. A backup has none, because it holds partitions and no log.
 
+The audits take the same intervals, but list them by themselves: they also read what a source leaves out, which is
+the metadata group, every replica, and the entries that a restore has lost.
+
 A source stays on the driver. Its intervals, chunks, portions and tasks can be pickled for executors.
 """
 
