@@ -33,7 +33,10 @@ class PartReplay(NamedTuple):
     """Whether another task reads the entries up to this part's start."""
 
     def read(self, scan: EventScan) -> Iterator[pa.RecordBatch]:
-        """Raises: Corrupted if the scan fails on errors; InvalidArgument if this process cannot see the archive."""
+        """The rows of the part's events.
+
+        Raises: Corrupted if the scan fails on errors; InvalidArgument if this process cannot see the archive.
+        """
         return scan.convert(self._events(scan), group=self.part.group, mark=self.part.last)
 
     def _events(self, scan: EventScan) -> Iterator[LogEvent]:

@@ -20,8 +20,8 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from raftq.limits import MIB
-from raftq.spark.logs import spans
 from raftq.spark.logs.plan import Chunk, PlannedReplica, SegmentChunk, distinct_chunks, pack, within
+from raftq.spark.logs.spans import ReplaySpan, spans_of
 
 INTERVAL_BYTES: Final = 64 * MIB
 INTERVAL_ENTRIES: Final = 50_000
@@ -41,18 +41,6 @@ class ReplicaInterval(NamedTuple):
     """By node. Nodes on which the interval is committed come first, so that their copy is the one decoded."""
     bases: Sequence[int] = ()
     """The index after which each replica's log starts."""
-
-
-ReplayStart = spans.ReplayStart
-
-
-class ReplaySpan(spans.ReplaySpan):
-    """A span that an audit may divide among several tasks."""
-
-    def task_end(self, index: int) -> int:
-        """The last entry of a task that continues after `index`. No task crosses the span's start."""
-        end = self.after if index < self.after else self.last
-        return next(_cuts(within(self.chunks, index, end), _REPLAY_TASK_COST), end)
 
 
 class GroupCuts(NamedTuple):
@@ -87,8 +75,14 @@ def cut_group(members: Sequence[PlannedReplica], *, with_replays: bool) -> Group
         for member in members
         for portion in pack(map(member.kept_chunk, member.kept.ranges))
     ]
-    replays = list(map(ReplaySpan._make, spans.spans_of(members, cuts))) if with_replays else []
+    replays = spans_of(members, cuts) if with_replays else []
     return GroupCuts(stored=[*kept_tasks, *tasks.values()], replays=replays)
+
+
+def task_end(span: ReplaySpan, index: int) -> int:
+    """The last entry of a task that continues a span after `index`. No task crosses the span's start."""
+    end = span.after if index < span.after else span.last
+    return next(_cuts(within(span.chunks, index, end), _REPLAY_TASK_COST), end)
 
 
 def _entry_cost(chunk: SegmentChunk) -> float:

@@ -13,13 +13,13 @@ from raftq.errors import Busy, Corrupted
 from raftq.ids import Index, Micros
 from raftq.limits import MIB
 from raftq.log_replay import Replay
-from raftq.past import directory as directories
 from raftq.queue.machine import QueueMachine
-from raftq.spark.audits.cuts import ReplaySpan, ReplayStart
+from raftq.spark.audits.cuts import task_end
 from raftq.spark.audits.lifecycle import EventSummary
 from raftq.spark.audits.move_replay import ReplayedMoves, Switches
 from raftq.spark.logs.events import intact_entries, steps_of
 from raftq.spark.logs.plan import within
+from raftq.spark.logs.spans import ReplaySpan
 from raftq.spark.tasks import TaskRunner
 
 SAVED_STATE_BYTES: Final = 64 * MIB
@@ -88,7 +88,7 @@ def _advance(
 
 def _replay_part(span: ReplaySpan, replay: Replay[QueueMachine], progress: SpanReplay) -> bool:
     """Replay one task's worth of entries. Returns whether more of the span is left."""
-    stop = span.task_end(replay.index)
+    stop = task_end(span, replay.index)
     entries = intact_entries(within(span.chunks, replay.index, stop))
     steps = steps_of(replay, entries, min(stop, span.mark))  # `mark` is the commit index.
     if replay.index < span.after:
@@ -110,13 +110,8 @@ def _begin(span: ReplaySpan) -> Replay[QueueMachine]:
     earliest, *later = span.starts
     for source in reversed(later):
         with suppress(Busy, FileNotFoundError):
-            return _load(source)
-    return _load(earliest)
-
-
-def _load(source: ReplayStart) -> Replay[QueueMachine]:
-    member = source.member
-    return directories.begin(member.directory, member.replica, QueueMachine(), start=source.start)
+            return source.load()
+    return earliest.load()
 
 
 def _resume(state: _SavedMachineState) -> Replay[QueueMachine]:

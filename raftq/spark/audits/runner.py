@@ -31,7 +31,7 @@ from raftq.spark.audits import integrity, lifecycle, moves, offsets, replicas, s
 from raftq.spark.audits.acknowledged import LogExtent, acknowledged
 from raftq.spark.audits.activity import HourlyActivity
 from raftq.spark.audits.copied_batches import SplitOffsets, compare_copies, send_portion
-from raftq.spark.audits.cuts import ReplaySpan, ReplicaInterval, cut_group
+from raftq.spark.audits.cuts import ReplicaInterval, cut_group
 from raftq.spark.audits.history import CompactionBound, CompactionHistory, read_history
 from raftq.spark.audits.machine import machine
 from raftq.spark.audits.move_replay import ReplayedMoves, switches_of
@@ -46,6 +46,7 @@ from raftq.spark.logs.absent import find_removed
 from raftq.spark.logs.copies import CopyChoice, GroupCopies, choose, find_copies
 from raftq.spark.logs.offset_buckets import send_ledgers
 from raftq.spark.logs.plan import PlannedReplica, by_group, portions
+from raftq.spark.logs.spans import ReplaySpan
 from raftq.spark.report import AuditSummary
 from raftq.spark.shuffle import Shuffle, ShuffleOutput
 from raftq.spark.tasks import TaskRunner, task_errors

@@ -19,7 +19,7 @@ OnGap = Callable[[RaftqError, str], None]
 
 
 def select_archive(repository: ArchiveRepository, options: FileOptions) -> ArchiveSource:
-    """Raises: RaftqError, OSError."""
+    """Read the archive's records, and select its intervals. Raises: RaftqError, OSError."""
     if options.nodes is not None:
         raise InvalidArgument("option node does not apply to a log archive")
     logs = ArchivedLogs(repository)

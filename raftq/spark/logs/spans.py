@@ -80,7 +80,7 @@ def spans_of(members: Sequence[PlannedReplica], cuts: Iterable[int] = ()) -> lis
 
 
 def _earliest_start(members: Sequence[PlannedReplica]) -> ReplayStart:
-    """Raises: Corrupted if no replay can begin."""
+    """The first state from which a replay can reach the end. Raises Corrupted if there is none."""
     best = most_recent(members)
     starts = [
         ReplayStart(one, start)
