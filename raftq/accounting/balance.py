@@ -1,6 +1,6 @@
 """Defines a subscription's balance, which says what became of each stored message, and renders it.
 
-    stored = acknowledged + dead + discarded + waiting + unchecked
+    waiting at the start + stored = acknowledged + dead + discarded + waiting + unchecked
 
 The reports of `raftq audit` and `raftq analyze` both open with it.
 """
@@ -13,6 +13,7 @@ from typing import Any, Final
 
 _NAME_COLUMNS: Final = ("queue", "subscription")
 _TERMS: Final = ("stored", "acknowledged", "dead", "discarded", "waiting")
+_START_COLUMN: Final = "waiting at start"
 _REASONS_COLUMN: Final = "discarded as"
 
 
@@ -34,12 +35,14 @@ class Balance:
     """The messages that are ready, scheduled, waiting for a retry or in flight."""
     unchecked: int = 0
     """The messages whose end the available history does not show."""
+    waiting_at_start: int = 0
+    """In an analysis, the unfinished messages that were stored before its span. They are not in `stored`."""
 
     @property
     def unexplained(self) -> int:
         """The stored messages that are in no term. It is 0 if the balance adds up."""
         ended = self.acknowledged + self.dead + sum(self.discarded.values())
-        return self.stored - ended - self.waiting - self.unchecked
+        return self.waiting_at_start + self.stored - ended - self.waiting - self.unchecked
 
     def to_map(self) -> dict[str, Any]:
         """Plain values, for JSON."""
@@ -47,6 +50,7 @@ class Balance:
             "queue": self.queue,
             "queue_name": self.queue_name,
             "subscription": self.subscription,
+            "waiting_at_start": self.waiting_at_start,
             "stored": self.stored,
             "acknowledged": self.acknowledged,
             "dead": self.dead,
@@ -77,6 +81,7 @@ def _add(first: Balance, second: Balance) -> Balance:
         discarded=dict(Counter(first.discarded) + Counter(second.discarded)),
         waiting=first.waiting + second.waiting,
         unchecked=first.unchecked + second.unchecked,
+        waiting_at_start=first.waiting_at_start + second.waiting_at_start,
     )
 
 
@@ -128,7 +133,8 @@ def _rows(balances: Sequence[Balance]) -> list[list[str]]:
     cells = [_cells(balance) for balance in balances]
     rare = ("unchecked", "unexplained", _REASONS_COLUMN)
     used = [column for column in rare if any(row[column] not in {"", "0"} for row in cells)]
-    columns = [*_NAME_COLUMNS, *_TERMS, *used]
+    opening = [_START_COLUMN] if any(balance.waiting_at_start for balance in balances) else []
+    columns = [*_NAME_COLUMNS, *opening, *_TERMS, *used]
     return [columns, *([row[column] for column in columns] for row in cells)]
 
 
@@ -139,5 +145,6 @@ def _cells(balance: Balance) -> dict[str, str]:
         "queue": _queue_label(balance),
         "subscription": balance.subscription,
         **{term: f"{counts[term]:,}" for term in (*_TERMS, "unchecked", "unexplained")},
+        _START_COLUMN: f"{balance.waiting_at_start:,}",
         _REASONS_COLUMN: ", ".join(reasons),
     }

@@ -17,6 +17,7 @@ def test_partitions_add_up_to_their_subscription():
         "queue": 7,
         "queue_name": "orders",
         "subscription": "billing",
+        "waiting_at_start": 0,
         "stored": 9,
         "acknowledged": 2,
         "dead": 0,

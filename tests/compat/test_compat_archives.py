@@ -415,7 +415,8 @@ def test_an_export_continues(spark, notes, tmp_path, phase):
 
 
 @pytest.mark.parametrize("commit", since(SEVENTH))
-def test_saved_tables_give_the_report_of_a_replay(spark, commit, notes, tmp_path):
+@pytest.mark.usefixtures("notes")
+def test_saved_tables_give_the_report_of_a_replay(spark, commit, tmp_path):
     import pyarrow.parquet as pq
 
     root = tmp_path / "analyzed"
@@ -427,10 +428,7 @@ def test_saved_tables_give_the_report_of_a_replay(spark, commit, notes, tmp_path
         assert set(released.schema) <= set(current.schema)
     report, replayed_intervals = compat_saved_tables.analyze(spark, root, "tables")
     assert report == expected
-    if commit in since(EIGHTH):
-        assert replayed_intervals == notes["kept"]["analyzed"] < intervals
-        return
-    # The tables of 0.7.0 lack the queues' limits, so they are made again, once.
+    # The tables of 0.7.0 and 0.8.0 lack filtered messages and blocked sends, so they are made again, once.
     assert replayed_intervals == intervals
     _, replayed_again = compat_saved_tables.analyze(spark, root, "tables")
-    assert replayed_again == 0 < notes["kept"]["analyzed"]
+    assert replayed_again == 0 < intervals

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from raftq.accounting.balance import text_lines
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.options import (
     DEFAULT_TIMEOUT,
@@ -150,6 +151,11 @@ def show(report: "AnalysisReport") -> None:
     from raftq.spark.analysis.report import GAP_NOTE  # noqa: PLC0415
 
     print_text(report.scope())
+    if balances := report.consumed_balances():
+        for line in text_lines(balances[:_ROWS_MAX]):
+            print_text(line)
+        _print_rest(len(balances) - _ROWS_MAX)
+        print_text("")
     if report.queues:
         _show_tables(report)
     print_text("")
@@ -175,8 +181,15 @@ def show(report: "AnalysisReport") -> None:
 
 
 def _show_explanation(finding: "Problem") -> None:
+    from raftq.spark.analysis.breakdown import BREAKDOWN_COLUMNS  # noqa: PLC0415 - slow to import.
+
     for sentence in (*finding.facts.sentences(), finding.explanation):
         print_text(f"  {sentence}")
+    if (breakdown := finding.facts.breakdown) is not None:
+        print_text(f"  {breakdown.caption()}")
+        rows = [BREAKDOWN_COLUMNS, *(row.cells() for row in breakdown.rows)]
+        headings, *indented = [(f"    {by}", *cells) for by, *cells in rows]
+        print_table(headings, indented)
     if finding.replay is not None:
         print_text(f"  {finding.replay.reason}")
         print_text(f"    {finding.replay.command}")

@@ -63,6 +63,14 @@ def hull(stretches: Iterable[Stretch]) -> Stretch:
     return Stretch(min(starts), max(stops))
 
 
+class Silence(NamedTuple):
+    """A time without events in a Raft group of a queue. A send waited through it, or a new leader ended it."""
+
+    stretch: Stretch
+    has_blocked_send: bool
+    has_election: bool
+
+
 class Endings(NamedTuple):
     """How some deliveries ended. Each counts in exactly one of the first six fields."""
 
@@ -90,6 +98,8 @@ class Endings(NamedTuple):
     """The messages whose time to live ended while they were due."""
     overflowed: int = 0
     """The messages that a full queue removed while they were due."""
+    cancelled: int = 0
+    """The messages that were cancelled while they were not in flight."""
 
     @property
     def given_back(self) -> int:
@@ -243,6 +253,8 @@ class Bucket(NamedTuple):
     """The part of `in_flight` that stayed with a session for as long, and was never handled."""
     backing_off: float = 0.0
     """The mean number of messages that have failed, and are not due again yet."""
+    cancelled: int = 0
+    """That of `Endings`. It is last, because a pickled report has the fields by position."""
 
     @property
     def stop(self) -> float:
@@ -421,7 +433,7 @@ class CloseUp(NamedTuple):
     keys: Mapping[bytes, Sequence[Bucket]]
     """The keys with the most late messages. They have only `detailed_timelines.KEY_FIELDS`."""
     errors: Mapping[str, Sequence[Bucket]]
-    """The largest groups of errors. Their buckets have only `raised`."""
+    """The largest groups of errors. They have only `detailed_timelines.PART_FIELDS`."""
     sessions: Mapping[int, Sequence[Bucket]] = {}
     """The sessions with the most trouble. They have only `detailed_timelines.SESSION_FIELDS`."""
     lives: Mapping[int, Stretch] = {}
@@ -447,7 +459,9 @@ class Details:
     crashers: Sequence[Crasher] = ()
     pauses: Sequence[Stretch] = ()
     close_ups: Sequence[CloseUp] = ()
-    """One for each of the subscription's `episodes`, and then for each of its suspected `spikes`."""
+    """One for each range of time in `findings.examined_times`."""
+    silences: Sequence[Silence] = ()
+    """Those with a blocked send come first, and then the longest."""
 
 
 class SubscriptionAggregates(NamedTuple):
@@ -475,3 +489,5 @@ class Aggregates:
     """By the name of a queue, in the order of time."""
     groups: Mapping[str, frozenset[int]] = field(default_factory=dict)
     """By the name of a queue, the Raft groups that delivered its messages."""
+    silences: Mapping[str, Sequence[Silence]] = field(default_factory=dict)
+    """By the name of a queue."""

@@ -23,6 +23,7 @@ from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.analysis import columns, parquet_files, scans, summaries
 from raftq.spark.analysis.aggregates import Aggregates, Stretch
 from raftq.spark.analysis.attempts import attempts_in
+from raftq.spark.analysis.balances import balances_of
 from raftq.spark.analysis.interests import without_idle_pasts
 from raftq.spark.analysis.queries import aggregate
 from raftq.spark.analysis.reading import SpanReading, read_periods
@@ -119,11 +120,14 @@ def analyze(
             bounds = {"since": span.since, "until": reading.until}
             periods = periods.map(partial(without_idle_pasts, reading.idle_logs, **bounds))
         aggregates = _aggregates(replace(reading, periods=periods), span, slo_micros, progress)
+        balances = balances_of(reading.periods, reading.discarded_at_send, reading.names)
+        if queues is None:
+            balances = [each for each in balances if each.queue_name not in SYSTEM_QUEUES]
         if directory is not None:
             progress("writing attempts", 0, None)
             parquet_files.write_attempts(attempts_in(reading.periods, span), directory)
     report = make_report(described, aggregates, archive=_archive_place(places))
-    return replace(report, intervals_replayed=reading.intervals_replayed)
+    return replace(report, balance=balances, intervals_replayed=reading.intervals_replayed)
 
 
 def _aggregates(
@@ -142,8 +146,17 @@ def _aggregates(
         pauses.setdefault(reading.names.get(queue, f"#{queue}"), []).extend(stretches)
     unconsumed = summaries.unconsumed_logs(reading.marks)
     logs = {reading.names.get(queue, "") for queue in unconsumed}  # Queues with `retain="log"`.
+    whole = Stretch(scope.since / SECOND, scope.until / SECOND)
+    by_queue = summaries.silences_by_queue(reading.marks, reading.served_queues, whole)
+    silences = {reading.names.get(queue, f"#{queue}"): own for queue, own in by_queue.items()}
     aggregates = aggregate(
-        reading.periods, scope, pauses=pauses, logs=logs, tasks=reading.buckets, progress=progress
+        reading.periods,
+        scope,
+        pauses=pauses,
+        silences=silences,
+        logs=logs,
+        tasks=reading.buckets,
+        progress=progress,
     )
     gaps = [*reading.gaps, *_early_ends(scope, span)]
     limits = summaries.limits_of(reading.marks, reading.names)
@@ -152,7 +165,9 @@ def _aggregates(
         name = reading.names.get(queue, f"#{queue}")
         groups[name] = groups.get(name, frozenset()) | {group}
     outages = summaries.outages_of(reading.marks)
-    return replace(aggregates, gaps=gaps, outages=outages, limits=limits, groups=groups)
+    return replace(
+        aggregates, gaps=gaps, outages=outages, silences=silences, limits=limits, groups=groups
+    )
 
 
 def _archive_place(places: Sequence[str | Path]) -> str | None:

@@ -14,8 +14,10 @@ from raftq.spark.analysis.aggregates import Bucket
 
 _WIDTH: Final = 280
 _HEIGHT: Final = 112
+_LABEL_WIDTH: Final = 52
+"""The longest time label, with a space after it. Labels are centered, so the last needs a margin."""
 _LEFT: Final = 46
-_RIGHT: Final = _WIDTH - 6
+_RIGHT: Final = _WIDTH - _LABEL_WIDTH // 2
 _TOP: Final = 8
 _BOTTOM: Final = _HEIGHT - 20
 
@@ -28,7 +30,7 @@ _TICK_SECONDS: Final = (
     *(hours * _HOUR for hours in (1, 2, 3, 6, 12)),
     *(days * _DAY for days in (1, 2, 4, 7, 14, 30, 90, 365)),
 )
-_TICKS_MAX: Final = 4
+_TICKS_MAX: Final = (_RIGHT - _LEFT) // _LABEL_WIDTH
 _SMOOTH_ARRIVALS: Final = 12
 _MERGED_MAX: Final = 3
 _NEGLIGIBLE: Final = 1e-6
@@ -208,10 +210,9 @@ def _time_axis(scale: _ChartScale) -> Iterator[str]:
         else:
             pattern = "%H:%M"
         x = scale.x(time)
-        anchor = "end" if x > _RIGHT - 18 else "middle"
         yield f'<path class="grid" d="M{x} {_BOTTOM}v4"/>'
         yield (
-            f'<text x="{x}" y="{_HEIGHT - 5}" text-anchor="{anchor}">'
+            f'<text x="{x}" y="{_HEIGHT - 5}" text-anchor="middle">'
             f"{figures.moment(time, pattern)}</text>"
         )
 

@@ -16,9 +16,8 @@ import pyarrow as pa
 from raftq.limits import SECOND
 from raftq.spark.analysis import timelines
 from raftq.spark.analysis.aggregates import Bucket, CloseUp, Crash, Details, Hold, Stretch, Totals
-from raftq.spark.analysis.episodes import episodes_of
-from raftq.spark.analysis.error_groups import error_group
-from raftq.spark.analysis.spikes import suspects_of
+from raftq.spark.analysis.findings import examined_times
+from raftq.spark.analysis.loads import errors_in
 from raftq.spark.analysis.steps import (
     Array,
     CounterField,
@@ -29,11 +28,14 @@ from raftq.spark.analysis.steps import (
 )
 from raftq.spark.analysis.timelines import BUCKETS, TimelineWindow
 
+PART_FIELDS: Final = ("acked", "raised", "timed_out", "lost", "in_flight", "backlog")
+"""What a finding's table needs."""
 KEY_FIELDS: Final = (
-    *("arrived", "late", "late_seconds", "raised", "delivered"),
-    *("backlog", "backlog_at_end", "in_flight", "backing_off", "timing_out"),
+    *PART_FIELDS,
+    *("arrived", "late", "late_seconds", "delivered"),
+    *("backlog_at_end", "backing_off", "timing_out"),
 )
-SESSION_FIELDS: Final = ("handled", "raised", "in_flight", "slow")
+SESSION_FIELDS: Final = (*PART_FIELDS, "handled")
 
 _Label = TypeVar("_Label", str, bytes, int)
 _Series = dict[str, Array]
@@ -80,9 +82,9 @@ class TimelineSums:
             lives={} if has_too_many else lives,
             has_all_lives=self.has_all_lives and other.has_all_lives and not has_too_many,
             tasks=_merged(self.tasks, other.tasks, "late", "arrived"),
-            keys=_merged(self.keys, other.keys, "late", "arrived"),
-            errors=_merged(self.errors, other.errors, "raised"),
-            sessions=_merged(self.sessions, other.sessions, "raised", "slow"),
+            keys=_merged(self.keys, other.keys, "late", "raised", "arrived"),
+            errors=_merged(self.errors, other.errors, "raised", "in_flight"),
+            sessions=_merged(self.sessions, other.sessions, "raised", "in_flight"),
             holds=_longest([*self.holds, *other.holds]),
             crashes=_earliest([*self.crashes, *other.crashes]),
         )
@@ -91,11 +93,10 @@ class TimelineSums:
 def windows_for(
     totals: Totals, details: Details, *, since: float, until: float, slo_seconds: float
 ) -> list[TimelineWindow]:
-    """The time windows that get detailed timelines: each episode of late messages, then each failure spike."""
-    stretches = [episode.stretch for episode in episodes_of(totals, details, slo_seconds)]
+    """The time windows that get detailed timelines."""
     return [
         timelines.close_up(stretch, since=since, until=until, slo_seconds=slo_seconds)
-        for stretch in [*stretches, *suspects_of(totals, details)]
+        for stretch in examined_times(totals, details, slo_seconds)
     ]
 
 
@@ -123,20 +124,20 @@ def _parts(
     late = fields["late"]
     assert isinstance(late, CounterField)
     is_late = late.amounts & is_inside(late.times)
-    # One late message outranks any number of others.
-    weights = is_late * len(rows) + is_inside(steps.due)
-    has_raised = steps.flags("is_raised") & is_inside(steps.ended)
-    texts = rows["error"].filter(pa.array(has_raised)).to_pylist()
-    groups = {text: error_group(text or "") for text in set(texts)}
-    errors = pa.chunked_array([[groups[text] for text in texts]], pa.string())
-    raised = CounterField(steps.ended[has_raised], has_raised[has_raised])
+    has_failed = steps.flags("is_failed") | steps.flags("is_lost")
+    is_new_failure = has_failed & is_inside(steps.ended)
+    # One late or failed message outranks any number of others.
+    weights = (is_late | is_new_failure) * len(rows) + is_inside(steps.due)
+    _, groups = errors_in(rows.select(["error", "is_timed_out"]).filter(has_failed))
+    errors = groups.take(pa.array(has_failed.cumsum() - 1, mask=~has_failed)).fill_null("")
+    part_fields = {name: fields[name] for name in PART_FIELDS}
     key_fields = {name: fields[name] for name in KEY_FIELDS}
     session_fields = {name: fields[name] for name in SESSION_FIELDS}
-    trouble = has_raised * len(rows) + steps.flight_seconds / max(steps.flight_seconds.sum(), 1)
+    trouble = is_new_failure * len(rows) + steps.flight_seconds / max(steps.flight_seconds.sum(), 1)
     return {
         "tasks": _by_label(rows["task"].cast(pa.string()).fill_null(""), fields, weights),
         "keys": _by_label(rows["key"].cast(pa.binary()).fill_null(b""), key_fields, weights),
-        "errors": _by_label(errors, {"raised": raised}, raised.amounts),
+        "errors": _by_label(pa.chunked_array([errors]), part_fields, is_new_failure),
         "sessions": _by_label(rows["session"].fill_null(0), session_fields, trouble),
         "holds": _holds(rows, steps, until),
         "crashes": _crashes(rows.filter(steps.flags("is_lost") & is_inside(steps.ended))),

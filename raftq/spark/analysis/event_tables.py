@@ -7,6 +7,8 @@ half as much as the replay itself. The tables depend on nothing but their entrie
 so they can be saved and serve any later analysis.
 """
 
+import json
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
@@ -37,6 +39,7 @@ from raftq.queue.state.partition import Partition
 from raftq.queue.state.suspects import EXPIRED, INTERRUPTED, VANISHED
 from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.analysis.columns import TIME, codes, is_among
+from raftq.spark.analysis.outages import blocked_sends
 from raftq.spark.analysis.queue_limits import QueueLimits
 from raftq.spark.batch_arrays import BatchArrays
 from raftq.spark.headers import addressees
@@ -73,10 +76,12 @@ LIMITS: Final = "limits"
 """From here on, the queue has the `QueueLimits` in `reason`. A queue without this note has the defaults."""
 LEADERLESS: Final = "leaderless"
 """The group's log is silent from `log_time` until a new leader's first entry, at `due_at`."""
-NOTES: Final = frozenset((LOG, CONSUMED, PAUSED, RESUMED, LIMITS, LEADERLESS))
+BLOCKED: Final = "blocked"
+"""A send to the queue waited from `log_time` to `due_at`, while nothing happened in the group."""
+NOTES: Final = frozenset((LOG, CONSUMED, PAUSED, RESUMED, LIMITS, LEADERLESS, BLOCKED))
 """The *notes*: kinds of event that only these tables have. They concern a queue or a group, and no message."""
 
-_KINDS: Final = events.KINDS | waits.KINDS | waits.MARKERS | NOTES
+_KINDS: Final = events.KINDS | waits.KINDS | waits.MARKERS | NOTES | {FILTERED}
 _SCHEDULED_KINDS: Final = frozenset(("redriven", WAITING))
 _TASK_CHARACTERS_MAX: Final = 300
 _CHANGES_MAX: Final = 50_000
@@ -200,6 +205,10 @@ class _EventRecorder:
         """The queue, partition, first offset and time of each of `_batches`."""
         self._batches: list[Buffer] = []
         self._batch_bytes = 0
+        self._timed_sends: list[tuple[int, int]] = []
+        """The position in `_batches` and the log index of each send whose delay only an outage explains."""
+        self._crowded_queues: set[int] = set()
+        """Those that have been half full. Their senders may have waited for room, which is no outage."""
 
     def is_full(self) -> bool:
         return len(self._changes) >= _CHANGES_MAX or self._batch_bytes >= _BATCH_BYTES_MAX
@@ -239,6 +248,7 @@ class _EventRecorder:
         self, partition: Partition, index: int, now: int, *, with_defaults: bool = False
     ) -> None:
         """Add a note for each option of the partition's queue that an analysis needs, if it has changed."""
+        self._note_if_crowded(partition)
         note = events.partition_event(LOG, partition, index=index, log_time=now)._replace(count=0)
         if partition.config.retain == "log" and partition.queue not in self._log_queues:
             self._log_queues.add(partition.queue)
@@ -251,6 +261,12 @@ class _EventRecorder:
         if limits != self._limits.get(partition.queue, implied):
             self._limits[partition.queue] = limits
             self.add_events([note._replace(event=LIMITS, reason=limits.to_json())])
+
+    def _note_if_crowded(self, partition: Partition) -> None:
+        messages = partition.config.messages_share(partition.number)
+        size = partition.config.bytes_share(partition.number)
+        if (messages or size) and not partition.has_room(-(-messages // 2), size // 2):
+            self._crowded_queues.add(partition.queue)
 
     def add_events(self, found: Iterable[LogEvent]) -> None:
         for event in found:
@@ -295,10 +311,13 @@ class _EventRecorder:
         self._add_batch(step.body, (queue, number, first, now))
         partition = state_of(self._machine, queue, number)
         assert partition is not None, "it has accepted the batch"
+        self._note_if_crowded(partition)
+        if partition.queue not in self._crowded_queues:
+            self._timed_sends.append((len(self._batches) - 1, step.meta.index))
         self._add_sent(partition, first, end, step)
 
     def _add_sent(self, partition: Partition, first: int, end: int, step: AppliedCommand) -> None:
-        for wanted in self._wanted(partition, first, end) or [("", first, end)]:
+        for wanted in self._wanted(partition, first, end, step) or [("", first, end)]:
             self._add_waits(partition, wanted, step)
 
     def _add_waits(
@@ -313,10 +332,13 @@ class _EventRecorder:
             change = MessageChange(kind, *place, start, stop, due=due, move=partition.last_move)
             self._changes.append((*change, meta.index, meta.log_time))
 
-    def _wanted(self, partition: Partition, first: int, end: int) -> list[tuple[str, int, int]]:
+    def _wanted(
+        self, partition: Partition, first: int, end: int, step: AppliedCommand
+    ) -> list[tuple[str, int, int]]:
         """The ranges of a new batch that each subscription wants. The others are taken off the journal.
 
-        With their events, an analysis would cost as much as if every subscription got every message.
+        With their events, an analysis would cost as much as if every subscription got every message. For the
+        balance, one event `FILTERED` has in `reason` all subscriptions that rejected `count` messages of the batch.
         """
         if not partition.has_filtered:
             return [(name, first, end) for name in partition.subscriptions]
@@ -328,6 +350,14 @@ class _EventRecorder:
             else:
                 others.append(change)
         self._journal[:] = others
+        by_count = defaultdict(list)
+        for name, own in filtered.items():
+            if own:
+                by_count[own.count()].append(name)
+        for count, names in by_count.items():
+            place = partition.queue, partition.number, ""
+            note = MessageChange(FILTERED, *place, first, first + count, json.dumps(names))
+            self._add(note, step.meta.index, step.meta.log_time)
         return [(name, *part) for name, own in filtered.items() for part in own.missing(first, end)]
 
     def _add_batch(self, data: Buffer, send: tuple[int, int, int, int]) -> None:
@@ -335,8 +365,21 @@ class _EventRecorder:
         self._batches.append(data)
         self._batch_bytes += len(data)
 
+    def _add_blocked_sends(self) -> None:
+        timed, self._timed_sends = self._timed_sends, []
+        if not timed:
+            return
+        places, indexes = np.array(timed).T
+        headers = BatchArrays(self._batches).headers[places]
+        stored_at = np.array(self._sends)[places, -1]
+        event_times = np.fromiter((change[-1] for change in self._changes), np.int64)
+        for queue, start, stop in blocked_sends(headers, stored_at, event_times):
+            index = int(indexes[np.searchsorted(stored_at, stop)])
+            self._add(MessageChange(BLOCKED, queue, 0, "", 0, 0, due=stop), index, start)
+
     def take(self) -> EventTables:
         """The rows since the last call. Raises: Corrupted."""
+        self._add_blocked_sends()
         changes, self._changes = self._changes, []
         sends, self._sends = self._sends, []
         batches, self._batches = self._batches, []

@@ -1,13 +1,12 @@
-"""Collects the facts of a finding: how deliveries ended, which tasks took the time, and which limits were reached.
+"""Collects the facts of a finding: how deliveries ended, which limits were reached, and its table.
 
 `raftq analyze` prints them before its diagnosis. No rule decides which facts are given, so they also serve for
 an incident that no rule knows. The span is the whole analyzed time, and a task is a job's function.
 """
 
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import (
@@ -19,6 +18,7 @@ from raftq.spark.analysis.aggregates import (
     endings_of,
     hull,
 )
+from raftq.spark.analysis.breakdown import Breakdown
 from raftq.spark.analysis.limits_reached import (
     ReachedLimit,
     full_queue_in,
@@ -27,9 +27,6 @@ from raftq.spark.analysis.limits_reached import (
 )
 from raftq.spark.analysis.phases import pick
 from raftq.spark.analysis.queue_limits import LimitsChange
-
-_NAMED_TASKS_MAX: Final = 3
-"""A sentence names this many tasks. The JSON has the others."""
 
 
 class TaskFacts(NamedTuple):
@@ -60,6 +57,8 @@ class Facts:
     tasks: Mapping[str, TaskFacts] = field(default_factory=dict)
     limits: Sequence[ReachedLimit] = ()
     change: Change | None = None
+    breakdown: Breakdown | None = None
+    """In a sum, that of the first part. A subscription without details has none."""
     is_known: bool = True
     """False in a report that was pickled before release 0.8.0."""
 
@@ -90,8 +89,8 @@ class Facts:
             return []
         return [
             self.deliveries_sentence(),
-            *self._task_sentences(),
             self._limits_sentence(),
+            *([self.breakdown.baseline_sentence()] if self.breakdown else []),
             *self._change_sentences(),
         ]
 
@@ -109,27 +108,9 @@ class Facts:
             text += f", {endings.postponed:,} postponed"
         if endings.given_back:
             text += f", {endings.given_back:,} given back or cancelled"
+        if endings.cancelled:
+            text += f". {figures.counted(endings.cancelled, 'waiting message')} ended as cancelled"
         return f"{text}."
-
-    def _task_sentences(self) -> Iterator[str]:
-        tasks = self.tasks.items()
-        seconds = Counter({name: each.in_flight_seconds for name, each in tasks})
-        shares = [
-            f"{name} {figures.percentage(min(own / self.in_flight_seconds, 1))}"
-            for name, own in seconds.most_common(_NAMED_TASKS_MAX)
-            if own > 0 and self.in_flight_seconds > 0
-        ]
-        if shares:
-            yield f"Time in flight: {', '.join(shares)}."
-        if len(self.tasks) < 2:
-            return
-        for heading, counts in (
-            ("Unsuccessful", Counter({name: each.unsuccessful for name, each in tasks})),
-            ("Late", Counter({name: each.late for name, each in tasks})),
-        ):
-            most = (+counts).most_common(_NAMED_TASKS_MAX)
-            if most:
-                yield f"{heading}: {', '.join(f'{name} {count:,}' for name, count in most)}."
 
     def _limits_sentence(self) -> str:
         if self.limits:
@@ -155,7 +136,7 @@ class Facts:
             changes.append(
                 f"consumers at work {figures.number(before.sessions)} to {figures.number(during.sessions)}"
             )
-        yield f"From the calm time to the build-up: {', '.join(changes)}."
+        yield f"From the baseline to the build-up: {', '.join(changes)}."
 
 
 def facts_of_steps(

@@ -55,10 +55,16 @@ def label(name: str, subscription: str) -> str:
     return name if subscription == DEFAULT_SUBSCRIPTION else f"{name} / {subscription}"
 
 
+def shortened(text: str) -> str:
+    return text if len(text) <= _QUOTED_CHARACTERS_MAX else f"{text[:_QUOTED_CHARACTERS_MAX]}..."
+
+
 def quoted(text: str) -> str:
-    if len(text) > _QUOTED_CHARACTERS_MAX:
-        text = f"{text[:_QUOTED_CHARACTERS_MAX]}..."
-    return f'"{text}"'
+    return f'"{shortened(text)}"'
+
+
+def key_text(key: bytes) -> str:
+    return key.decode("utf-8", "backslashreplace")
 
 
 def moment(seconds: float, pattern: str = "%Y-%m-%d %H:%M:%S") -> str:

@@ -2,11 +2,11 @@
 
 `report` calls `verdict_on` for each subscription. An episode, a time with unusually many late messages, becomes
 a finding if its harm is large enough, however long the analyzed span is. Harm counts each late message as 1,
-plus 1 for each doubling of its time beyond the SLO. Spikes of failures become findings too.
+plus 1 for each doubling of its time beyond the SLO. Spikes of failures and outages become findings too.
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from statistics import median_low
 from typing import Final, NamedTuple
@@ -18,28 +18,37 @@ from raftq.spark.analysis.aggregates import (
     Bucket,
     CloseUp,
     Details,
+    Silence,
     Stretch,
     Totals,
     endings_of,
+    hull,
 )
-from raftq.spark.analysis.causes import crashes_and_hangs, kinds
+from raftq.spark.analysis.breakdown import breakdown_of
+from raftq.spark.analysis.causes import crashes_and_hangs, halts, kinds
 from raftq.spark.analysis.causes.evidence import HALF, Circumstances, EpisodeEvidence
 from raftq.spark.analysis.causes.explain import causes_of
 from raftq.spark.analysis.causes.failures import failures_in
 from raftq.spark.analysis.causes.kinds import Cause
 from raftq.spark.analysis.episodes import Episode, episodes_of, narrowed, needs_no_consumer
-from raftq.spark.analysis.facts import Change, facts_of_steps
-from raftq.spark.analysis.phases import pick
+from raftq.spark.analysis.facts import Change, Facts, facts_of_span, facts_of_steps
+from raftq.spark.analysis.outages import interrupts_traffic, silences_of
+from raftq.spark.analysis.phases import pick, steps_of, with_baseline
 from raftq.spark.analysis.problems import (
     ATTEMPTS_MIN,
     FAILURE_SPIKE,
     HARM_OF_FAILURE,
     LATE,
+    OUTAGE,
     SLO_MISSED,
     SLOW_IN_FLIGHT,
     Problem,
 )
-from raftq.spark.analysis.span_findings import findings_on_flows, with_findings_on_span
+from raftq.spark.analysis.span_findings import (
+    findings_on_flows,
+    troubled_time,
+    with_findings_on_span,
+)
 from raftq.spark.analysis.spikes import FailureSpike, spike_in, suspects_of
 
 _SLOW_FACTOR: Final = 5
@@ -57,13 +66,15 @@ _BATCH_SPAN_SECONDS_MIN: Final = 1_800
 _BATCH_SPAN_FACTOR: Final = 4
 """A subscription that spends more than a quarter of the span on one batch is not idle between batches."""
 
+_LOG_NOTE: Final = "It is a log that nobody consumed, so it is not judged."
 _FLOWS_NOTE: Final = (
     "Flows stay in flight while they wait for their jobs, so that time is not judged."
 )
 
 _OF_LOAD: Final = frozenset((kinds.ARRIVALS_ROSE, kinds.OVERLOADED, kinds.SLOTS_TAKEN))
+_OF_OUTAGES: Final = frozenset((kinds.CLUSTER_DOWN, kinds.STALLED))
 _OF_HALTS: Final = frozenset(
-    (kinds.CONSUMERS_GONE, kinds.PAUSED, kinds.CLUSTER_DOWN, kinds.JOBS_HELD, kinds.CONSUMERS_BUSY)
+    (*_OF_OUTAGES, kinds.CONSUMERS_GONE, kinds.PAUSED, kinds.JOBS_HELD, kinds.CONSUMERS_BUSY)
 )
 
 
@@ -90,25 +101,80 @@ class SubscriptionVerdict(NamedTuple):
     note: str | None = None
 
 
+def examined_times(totals: Totals, details: Details, slo_seconds: float) -> list[Stretch]:
+    """The times that get a close-up, a timeline of short steps: episodes, spikes, silences and the span's trouble."""
+    return [
+        *(episode.stretch for episode in episodes_of(totals, details, slo_seconds)),
+        *suspects_of(totals, details),
+        *(silence.stretch for silence in silences_of(totals, details, slo_seconds)),
+        *([] if needs_no_consumer(totals) else troubled_time(totals, details)),
+    ]
+
+
 def verdict_on(
     totals: Totals, details: Details | None, circumstances: Circumstances
 ) -> SubscriptionVerdict:
+    slo_seconds = circumstances.slo_seconds
+    close_ups = {}
+    silences = [each for each in circumstances.silences if each.stretch.seconds > slo_seconds]
+    if details is not None:
+        times = examined_times(totals, details, slo_seconds)
+        close_ups = dict(zip(times, details.close_ups, strict=False))
+        silences = silences_of(totals, details, slo_seconds)
+    outages = [each for each in silences if _is_outage(each, close_ups, slo_seconds)]
+    troubles = [*circumstances.pauses, *(each.stretch for each in outages)]
+    circumstances = circumstances._replace(silences=outages, troubles=troubles)
     if needs_no_consumer(totals):
-        return SubscriptionVerdict(note="It is a log that nobody consumed, so it is not judged.")
-    if holds_flows(totals.name):  # Its messages are multi-step workflows.
+        verdict = SubscriptionVerdict(note=_LOG_NOTE)
+    elif holds_flows(totals.name):  # Its messages are multi-step workflows.
         problems_of_flows = findings_on_flows(totals, details, circumstances.limits)
-        return SubscriptionVerdict(problems_of_flows, note=_FLOWS_NOTE)
-    if details is None:
-        return SubscriptionVerdict(with_findings_on_span([], totals, None, circumstances.limits))
+        verdict = SubscriptionVerdict(problems_of_flows, note=_FLOWS_NOTE)
+    elif details is None:
+        verdict = SubscriptionVerdict(with_findings_on_span([], totals, None, circumstances.limits))
+    else:
+        verdict = _detailed_verdict(totals, details, close_ups, circumstances)
+    problems = list(verdict.problems)
+    told = [each.extent for each in problems if each.extent and _OF_OUTAGES & set(each.causes)]
+    periods = [each.extent for each in problems if each.extent and each.start is not None]
+    circumstances = circumstances._replace(troubles=[*troubles, *periods])
+    for place, problem in enumerate(problems):
+        if details is not None and problem.start is None and problem.extent is not None:
+            # The last close-up covers the trouble of the whole span.
+            for close_up in details.close_ups[-1:]:
+                breakdown = _facts_in(problem.extent, close_up, circumstances).breakdown
+                problems[place] = replace(
+                    problem, facts=replace(problem.facts, breakdown=breakdown)
+                )
+    for outage in outages:
+        if not any(map(outage.stretch.touches, told)):
+            problems.append(_outage(outage, totals, close_ups.get(outage.stretch), circumstances))
+    return verdict._replace(problems=problems)
+
+
+def _is_outage(silence: Silence, close_ups: Mapping[Stretch, CloseUp], slo_seconds: float) -> bool:
+    close_up = close_ups.get(silence.stretch)
+    return silence.has_blocked_send or (
+        close_up is not None and interrupts_traffic(silence.stretch, close_up.timeline, slo_seconds)
+    )
+
+
+def _detailed_verdict(
+    totals: Totals,
+    details: Details,
+    close_ups: Mapping[Stretch, CloseUp],
+    circumstances: Circumstances,
+) -> SubscriptionVerdict:
     problems: list[Problem] = []
     explained = {}
     batches: list[float] = []
-    episodes = episodes_of(totals, details, circumstances.slo_seconds)
-    # A close-up is a timeline of short steps (buckets) around one episode or suspected spike.
-    for coarse, close_up in zip(episodes, details.close_ups[: len(episodes)], strict=True):
-        episode = narrowed(coarse, close_up)
-        if episode is None:
-            continue
+    episodes = [
+        (_with_outages(episode, circumstances), close_ups[coarse.stretch])
+        for coarse in episodes_of(totals, details, circumstances.slo_seconds)
+        if (episode := narrowed(coarse, close_ups[coarse.stretch]))
+    ]
+    troubles = [*circumstances.troubles, *(episode.stretch for episode, _ in episodes)]
+    circumstances = circumstances._replace(troubles=troubles)
+    for episode, close_up in episodes:
         evidence = EpisodeEvidence(close_up, episode.stretch, circumstances)
         causes = causes_of(evidence)
         for period in episode.periods:
@@ -118,10 +184,9 @@ def verdict_on(
             batches.append(episode.stretch.seconds)
         elif lateness.needs_attention(totals, is_first=not problems and not batches):
             problems.append(lateness.problem(totals))
-    suspects = suspects_of(totals, details)
-    for suspect, close_up in zip(suspects, details.close_ups[len(episodes) :], strict=True):
-        if spike := spike_in(suspect, close_up):
-            problem = _spike(spike, close_up, circumstances, end=details.timeline[-1])
+    for suspect in suspects_of(totals, details):
+        if spike := spike_in(suspect, close_ups[suspect]):
+            problem = _spike(spike, close_ups[suspect], circumstances, end=details.timeline[-1])
             problems = _with_spike(problems, problem)
     note = None
     if batches:
@@ -131,6 +196,58 @@ def verdict_on(
     periods = [explained[period] for period in details.periods]
     return SubscriptionVerdict(
         with_findings_on_span(problems, totals, details, circumstances.limits), periods, note
+    )
+
+
+def _with_outages(episode: Episode, circumstances: Circumstances) -> Episode:
+    """Begin an episode with the outage before it, or the sends that it held up would look like a burst."""
+    stretches = (each.stretch for each in circumstances.silences)
+    near = [each for each in stretches if each.touches(episode.stretch, circumstances.slo_seconds)]
+    return episode._replace(stretch=hull([episode.stretch, *near]))
+
+
+def _facts(
+    close_up: CloseUp, baseline: Sequence[int], steps: Sequence[int], circumstances: Circumstances
+) -> Facts:
+    label = figures.label(circumstances.name, circumstances.subscription)
+    breakdown = breakdown_of(close_up, label=label, baseline=baseline, steps=steps)
+    return replace(facts_of_steps(close_up, steps, circumstances.limits), breakdown=breakdown)
+
+
+def _facts_in(stretch: Stretch, close_up: CloseUp, circumstances: Circumstances) -> Facts:
+    steps = steps_of(close_up.timeline, stretch)
+    return _facts(close_up, *_with_baseline(close_up, steps, circumstances), circumstances)
+
+
+def _with_baseline(
+    close_up: CloseUp, steps: range, circumstances: Circumstances
+) -> tuple[Sequence[int], range]:
+    slo_seconds = circumstances.slo_seconds
+    return with_baseline(close_up.timeline, steps, slo_seconds, circumstances.troubles)
+
+
+def _outage(
+    silence: Silence, totals: Totals, close_up: CloseUp | None, circumstances: Circumstances
+) -> Problem:
+    """The finding on an outage that no late message shows. Its harm is that of a small episode for each SLO."""
+    cause = halts.outage_cause(silence)
+    stretch = silence.stretch
+    facts = facts_of_span(totals, circumstances.limits)
+    return Problem(
+        kind=OUTAGE,
+        name=totals.name,
+        subscription=totals.subscription,
+        title=cause.title,
+        explanation=f"{cause.evidence} A message's wait leaves out the time before it was stored.",
+        count=1,
+        facts=facts if close_up is None else _facts_in(stretch, close_up, circumstances),
+        harm=_HARM_MIN * stretch.seconds / circumstances.slo_seconds,
+        main_cause=cause,
+        causes=[cause.kind],
+        start=stretch.start,
+        stop=stretch.stop,
+        timeline=close_up.timeline if close_up else (),
+        extent=stretch,
     )
 
 
@@ -185,9 +302,8 @@ class _EpisodeLateness:
     def problem(self, totals: Totals) -> Problem:
         kind, count = self._kind_and_count()
         evidence = self._evidence
-        facts = facts_of_steps(
-            evidence.close_up, evidence.phases.whole, evidence.circumstances.limits
-        )
+        phases = evidence.phases
+        facts = _facts(evidence.close_up, phases.normal, phases.whole, evidence.circumstances)
         if evidence.normal is not None:
             has_sessions = bool(evidence.close_up.lives)  # When each session was active.
             facts = replace(facts, change=Change(evidence.normal, evidence.strain, has_sessions))
@@ -212,7 +328,13 @@ class _EpisodeLateness:
             timeline=self._timeline,
             extent=stretch,
             sessions=_sessions(evidence.close_up, evidence.circumstances),
+            needs_consumers=self._needs_consumers(),
         )
+
+    def _needs_consumers(self) -> bool:
+        if not self._causes or not self._causes[0].is_about_capacity:
+            return False
+        return not self._evidence.is_mostly_gated()
 
     def _kind_and_count(self) -> tuple[str, int]:
         """Choose the finding's kind, and count the messages that it concerns.
@@ -255,7 +377,8 @@ def _spike(
     """The finding on a spike of failures. `end` is the span's last step."""
     timeline = close_up.timeline
     stretch = Stretch(timeline[spike.steps[0]].start, timeline[spike.steps[-1]].stop)
-    cause = _cause_of_spike(spike, close_up, circumstances)
+    baseline, steps = _with_baseline(close_up, spike.steps, circumstances)
+    cause = _cause_of_spike(spike, close_up, baseline, circumstances)
     task = cause.task if cause else None
     afterwards = close_up.tasks.get(task or "", timeline)[spike.steps.stop :]
     has_recovered = any(bucket.acked for bucket in afterwards)
@@ -266,7 +389,7 @@ def _spike(
         title=cause.title if cause else "deliveries ended without an ack",
         explanation=cause.evidence if cause else "The log shows no clear cause.",
         count=spike.failed,
-        facts=facts_of_steps(close_up, spike.steps, circumstances.limits),
+        facts=_facts(close_up, baseline, steps, circumstances),
         harm=spike.failed * HARM_OF_FAILURE,
         main_cause=cause,
         causes=[cause.kind] if cause else [],
@@ -282,13 +405,13 @@ def _spike(
 
 
 def _cause_of_spike(
-    spike: FailureSpike, close_up: CloseUp, circumstances: Circumstances
+    spike: FailureSpike, close_up: CloseUp, baseline: Sequence[int], circumstances: Circumstances
 ) -> Cause | None:
     """Diagnose a spike by the rule for its most frequent kind of failure: errors, timeouts or crashes."""
     # How the deliveries ended: `raised` is a handler's error, and `lost` a consumer that vanished.
     endings = endings_of(pick(close_up.timeline, spike.steps))
     if endings.raised >= max(endings.timed_out, endings.lost):
-        return failures_in(close_up, spike.steps, normal=range(spike.steps.start))
+        return failures_in(close_up, spike.steps, normal=baseline)
     if endings.timed_out >= endings.lost:
         return crashes_and_hangs.timeouts_in(close_up, spike.steps)
     return crashes_and_hangs.crashes_in(close_up, spike.steps, circumstances)

@@ -8,8 +8,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from html import escape
 from typing import Final
 
+from raftq.accounting.balance import html_table
 from raftq.spark.analysis import charts, figures
 from raftq.spark.analysis.aggregates import DETAILED_MAX, Details, Totals
+from raftq.spark.analysis.breakdown import BREAKDOWN_COLUMNS
 from raftq.spark.analysis.causes.kinds import OF_FAILURE
 from raftq.spark.analysis.episodes import needs_no_consumer
 from raftq.spark.analysis.findings import ExplainedPeriod
@@ -30,6 +32,7 @@ _LEADING_FINDINGS_MAX: Final = 5
 _FINDINGS_MAX: Final = 50
 _CHARTED_FINDINGS_MAX: Final = 8
 _GAPS_MAX: Final = 50
+_BALANCES_MAX: Final = 50
 _ROWS_MAX: Final = 500
 
 _FINDING_CHARTS: Final = (charts.RATES, charts.BACKLOG, charts.TIME_IN_FLIGHT, charts.IN_FLIGHT)
@@ -101,6 +104,7 @@ def render_html(report: AnalysisReport) -> str:
         f'<header><p class="quiet">raftq analyze {_text(report.source)}</p>',
         f'<h1 class="{"green" if is_well else ""}">{report.headline()}</h1>',
         f'<p class="quiet">{report.scope()}</p></header>',
+        *_balances(report),
         *_gaps(report.gaps),
         *_leading_findings(report.findings),
         *_overview(report, anchors),
@@ -147,6 +151,12 @@ def _with_separators(cells: Sequence[str]) -> list[str]:
     return [f"{int(cell):,}" if cell.isdecimal() else cell for cell in cells]
 
 
+def _balances(report: AnalysisReport) -> Iterator[str]:
+    balances = report.consumed_balances()
+    yield f'<div class="scroll">{html_table(balances[:_BALANCES_MAX])}</div>'
+    yield _more(len(balances) - _BALANCES_MAX, "balance")
+
+
 def _gaps(gaps: Sequence[str]) -> Iterator[str]:
     if gaps:
         yield f'<div class="card gaps"><h2>The source has {figures.counted(len(gaps), "gap")}</h2>'
@@ -181,6 +191,10 @@ def _findings(report: AnalysisReport, anchors: dict[tuple[str, str], str]) -> It
         yield f'<div id="finding-{number}" class="card{" minor" if is_minor else ""}"><h3>{heading}</h3>'
         facts = "".join(f"<li>{_text(each)}</li>" for each in problem.facts.sentences())
         yield f'<ul class="facts">{facts}</ul><p>{_text(problem.explanation)}</p>'
+        if (breakdown := problem.facts.breakdown) is not None:
+            yield f'<p class="quiet">{_text(breakdown.caption())}</p>'
+            rows = (list(map(_text, row.cells())) for row in breakdown.rows)
+            yield _table(BREAKDOWN_COLUMNS, rows, text_columns=2)
         if problem.replay is not None:
             yield f"<p>{_text(problem.replay.reason)}</p><pre>{_text(problem.replay.command)}</pre>"
         if number < _CHARTED_FINDINGS_MAX:
@@ -190,7 +204,7 @@ def _findings(report: AnalysisReport, anchors: dict[tuple[str, str], str]) -> It
 
 
 def _finding_charts(problem: Problem, slo_seconds: float) -> str:
-    if problem.start is None or problem.stop is None:
+    if problem.start is None or problem.stop is None or not problem.timeline:
         return ""
     shaded = [charts.ShadedRange(problem.start, problem.stop)]
     drawn = (
@@ -333,7 +347,7 @@ def _keys(details: Details) -> Iterator[str]:
         return
     rows = [
         [
-            f"<code>{_text(load.key.decode('utf-8', 'backslashreplace'))}</code>",
+            f"<code>{_text(figures.key_text(load.key))}</code>",
             f"{load.attempts:,}",
             f"{load.failed:,}",
             figures.duration(load.in_flight_seconds),

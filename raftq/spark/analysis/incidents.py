@@ -247,7 +247,13 @@ def _joined(unordered: Sequence[Problem]) -> Problem:
         stop=None if lead.stop is None else extent.stop,
         extent=extent,
         parts=parts,
+        needs_consumers=lead.needs_consumers and not any(_is_starved(part, lead) for part in parts),
     )
+
+
+def _is_starved(part: Problem, lead: Problem) -> bool:
+    """Whether a subscription lost its workers to another. It then needs its own, and not more of the shared ones."""
+    return part.label != lead.label and _kind(part) != _kind(lead) and _may_be_side_effect(part)
 
 
 def _vagueness(part: Problem) -> tuple[bool, ...]:

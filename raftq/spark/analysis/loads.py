@@ -35,9 +35,7 @@ _CRASHERS_MAX: Final = 100
 def rollups_of(waits: pa.Table) -> Rollups:
     is_counted = pc.and_not(waits["is_attempt"], waits["is_earlier"])
     failures = waits.filter(pc.and_(is_counted, waits["is_failed"]))
-    stand_ins = pc.if_else(failures["is_timed_out"], "(visibility timeout)", "(no reason given)")
-    texts = pc.coalesce(failures["error"], stand_ins)
-    groups = pa.array(map(error_group, texts.unique().to_pylist()), pa.string())
+    texts, groups = errors_in(failures)
     attempts = with_columns(
         waits.select(["number", "key", "flight"]), attempts=is_counted, failed=waits["is_failed"]
     ).filter(is_counted)
@@ -46,7 +44,7 @@ def rollups_of(waits: pa.Table) -> Rollups:
     return {
         _ERRORS: with_columns(
             failures.select(["number", "flight"]),
-            error=groups.take(columns.codes(texts)),
+            error=groups,
             example=texts,
             attempts=failures["is_failed"],
             dead=failures["is_dead"],
@@ -57,6 +55,14 @@ def rollups_of(waits: pa.Table) -> Rollups:
         _FLIGHT: attempts.select(["number", "flight"]),
         _CRASHERS: _crashers(waits.filter(pc.or_(waits["is_lost"], is_given_up))),
     }
+
+
+def errors_in(failures: pa.Table) -> tuple[pa.ChunkedArray, pa.Array]:
+    """The error of each failed attempt, and its group."""
+    stand_ins = pc.if_else(failures["is_timed_out"], "(visibility timeout)", "(no reason given)")
+    texts = pc.coalesce(failures["error"], stand_ins)
+    groups = pa.array(map(error_group, texts.unique().to_pylist()), pa.string())
+    return texts, groups.take(columns.codes(texts))
 
 
 def _crashers(losses: pa.Table) -> pa.Table:

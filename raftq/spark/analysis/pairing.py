@@ -59,12 +59,16 @@ PERIODS: Final = pa.schema(
         "reason": pa.string(),
         **dict.fromkeys(("message_due_at", "began_at"), TIME),
         **dict.fromkeys(("is_foreign", "is_timed_out", "is_lost", "is_at_limit"), pa.bool_()),
+        "fate": pa.string(),
+        "is_stored": pa.bool_(),
     }
 )
 """`History.periods` describes most columns. `message_due_at` is when the message was first due, and
 `began_at` the same since its last redrive or postponement. `is_foreign` is true for a dead letter that was
-redriven to another subscription. The last three tell of an attempt, even a fatal one, that it timed out, that
-its consumer vanished, and that it reached the `delivery_limit`."""
+redriven to another subscription. The next three tell of an attempt, even a fatal one, that it timed out, that
+its consumer vanished, and that it reached the `delivery_limit`. Only a message's last row has a `fate`: "acked",
+"dead", "waiting", the reason of a discard, or "unchecked" if it ended in a gap. `is_stored` is whether the
+subscription got the message in the span."""
 
 _IN_FLIGHT: Final = ("delivered", HELD)
 _UNACKED: Final = ("nacked", "expired", "requeued")
@@ -167,6 +171,9 @@ class _PeriodStarts(NamedTuple):
     harmless_ends: np.ndarray
     round: np.ndarray
     """A number for the life. It changes when a finished message waits again, as in a new subscription."""
+    first_of_round: np.ndarray
+    last_of_round: np.ndarray
+    """These two are rows of `_EventRanges` too."""
     start: np.ndarray
     """Like `round`, but it also changes at a redrive, and when a consumer postpones the message."""
 
@@ -203,6 +210,7 @@ def _starts_of(ranges: _EventRanges) -> _PeriodStarts:
     is_harmless = ranges.is_harmless[own]
     harmless_ends = is_harmless.cumsum()
     is_new_round = is_new | ranges.is_a("acked", "discarded", REMOVED)[before]
+    rounds = is_new_round.cumsum()[chosen]
     starts_anew = ranges.is_a("redriven") | ranges.postpones
     return _PeriodStarts(
         before=before[chosen],
@@ -213,7 +221,9 @@ def _starts_of(ranges: _EventRanges) -> _PeriodStarts:
         offset=offset[chosen],
         first_due=new_due[own[latest(renews_wait[own] | is_new)[chosen]]],
         harmless_ends=harmless_ends[chosen] - (harmless_ends - is_harmless)[latest(is_new)[chosen]],
-        round=is_new_round.cumsum()[chosen],
+        round=rounds,
+        first_of_round=own[is_new_round][rounds - 1],
+        last_of_round=own[np.roll(is_new_round, -1)][rounds - 1],
         start=(is_new_round | starts_anew[own]).cumsum()[chosen],
     )
 
@@ -303,6 +313,25 @@ class _PeriodColumns:
             **{name: columns.timestamps(times) for name, times in self.times.items()},
         )
 
+    def fates(self, is_kept: np.ndarray, since: int) -> dict[str, object]:
+        """The columns `fate` and `is_stored` of the rows that are kept."""
+        ranges, starts = self._ranges, self._starts
+        first = starts.first_of_round[is_kept]
+        last = starts.last_of_round[is_kept]
+        is_last_row = np.roll(run_starts(starts.round[is_kept]), -1)
+        is_unfinished = ranges.is_a(*_WAITS, *_IN_FLIGHT)[last] & is_last_row
+        is_unseen = is_unfinished.copy()
+        last_seen = starts.last[is_kept][is_unfinished]
+        is_unseen[is_unfinished] = ranges.precedes_any(last_seen, self._restatements)
+        is_discarded = ranges.is_a("discarded", REMOVED)[last]
+        fate = pc.coalesce(
+            ranges.take("reason", last, is_last_row & is_discarded),
+            ranges.take("event", last, is_last_row & ~is_unfinished),
+            pc.if_else(is_unfinished, pc.if_else(is_unseen, "unchecked", "waiting"), None),
+        )
+        is_stored = ranges.is_a(WAITING)[first] & (ranges.time[first] >= since)
+        return {"fate": fate, "is_stored": is_stored}
+
     def is_dropped(self, since: int) -> np.ndarray:
         """Whether a row is no period after all, or was over before `since`."""
         ranges, starts = self._ranges, self._starts
@@ -334,11 +363,13 @@ def periods_of(
     ]
     events = events.take(np.lexsort([*order, columns.codes(events["subscription"])]))
     periods = _PeriodColumns(_EventRanges(events), restatements)
-    table = periods.table().filter(~periods.is_dropped(since))
+    is_kept = ~periods.is_dropped(since)
+    table = periods.table().filter(is_kept)
     messages = tables.messages.take(_message_rows(table, tables.messages))
     table = columns.with_columns(
         table,
         queue_name=queue_names(table, names),
+        **periods.fates(is_kept, since),
         **{name: messages[name] for name in ("key", "sent_at", "task", "returned_to")},
     )
     table = columns.with_columns(table, is_foreign=_is_foreign(table))

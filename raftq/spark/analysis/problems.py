@@ -22,6 +22,7 @@ CRASHES: Final = "crashes"
 FAILURES: Final = "failures"
 REMOVED: Final = "removed"
 DEAD_LETTERS: Final = "dead_letters"
+OUTAGE: Final = "outage"
 
 HARM_OF_LOSS: Final = 10
 """A lost message needs a person, whereas a late one is still handled. So one outranks a few late ones."""
@@ -65,6 +66,8 @@ class Problem:
     """The Raft group and the id of each consumer's session that was active during it."""
     parts: Sequence["Problem"] = ()
     """If one incident touched several subscriptions or recurred, the finding on each."""
+    needs_consumers: bool = False
+    """Whether more consumers would have helped its subscription."""
     replay: ReplayCommand | None = None
 
     def __post_init__(self) -> None:

@@ -31,6 +31,7 @@ from raftq.spark.analysis.aggregates import (
     Aggregates,
     BadPeriod,
     Details,
+    Silence,
     Stretch,
     SubscriptionAggregates,
 )
@@ -69,6 +70,7 @@ def aggregate(
     scope: AnalysisScope,
     *,
     pauses: Mapping[str, Sequence[Stretch]] | None = None,
+    silences: Mapping[str, Sequence[Silence]] | None = None,
     logs: Collection[str] = (),
     tasks: int = 1,
     progress: Progress = no_progress,
@@ -79,6 +81,7 @@ def aggregate(
         periods: Tables of `pairing.PERIODS`. The rows of a message are next to each other in one of them.
         scope: The analyzed time span and the SLO.
         pauses: By the name of a queue, when it was paused.
+        silences: Likewise, when its Raft groups may have been down.
         logs: The names of the queues with `retain="log"` that have never been consumed.
         tasks: About how many tables there are.
         progress: Is told of each job.
@@ -89,7 +92,9 @@ def aggregate(
         return Aggregates(since=None, until=None, slo_seconds=scope.slo / SECOND)
     progress("following the backlog", 0, None)
     chosen = worst[: aggregates.DETAILED_MAX]
-    detailed = _with_details(periods, chosen, scope, pauses or {}, min(tasks, _LOAD_TASKS_MAX))
+    detailed = _with_details(
+        periods, chosen, scope, pauses or {}, silences or {}, min(tasks, _LOAD_TASKS_MAX)
+    )
     detailed = _with_close_ups(periods, list(detailed), scope, min(tasks, len(chosen)))
     others = [each._replace(details=None) for each in worst[len(chosen) :]]
     return Aggregates(
@@ -129,6 +134,7 @@ def _with_details(
     chosen: Sequence[SubscriptionAggregates],
     scope: AnalysisScope,
     pauses: Mapping[str, Sequence[Stretch]],
+    silences: Mapping[str, Sequence[Silence]],
     tasks: int,
 ) -> Iterable[SubscriptionAggregates]:
     wanted = [_wanted_timelines(each, scope) for each in chosen]
@@ -145,6 +151,7 @@ def _with_details(
             timeline=detailed_timelines.close_up_of(of_span).timeline,
             periods=list(map(_with_peak_backlog, details.periods, of_periods)),
             pauses=pauses.get(each.totals.name, ()),
+            silences=silences.get(each.totals.name, ()),
             errors=loads.errors_of(heaviest, number) if heaviest else [],
             keys=loads.keys_of(heaviest, number) if heaviest else [],
             crashers=loads.crashers_of(heaviest, number) if heaviest else [],

@@ -19,6 +19,7 @@ import numpy as np
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
+from raftq.accounting.balance import Balance
 from raftq.archive.repository import find_archive
 from raftq.errors import Busy, Corrupted
 from raftq.past.waits import BEGAN, ENDED
@@ -63,6 +64,8 @@ class SpanReading:
     intervals_replayed: int
     served_queues: Collection[tuple[int, int]] = ()
     """The group and the queue of each delivery in the span."""
+    discarded_at_send: Sequence[Balance] = ()
+    """The parts of the balances that no period has."""
     idle_logs: Collection[int] = ()
     """The `retain="log"` queues whose default subscription has had no ack ever, and no delivery in the span."""
     event_tables: Dataset = field(default_factory=lambda: dataset_of(None, []))
@@ -170,6 +173,7 @@ def read_periods(
         archive_end=plan.archive_end,
         intervals_replayed=sum(each.intervals_replayed for each in everything),
         served_queues={pair for each in in_span for pair in each.served_queues},
+        discarded_at_send=[part for each in in_span for part in each.discarded_at_send],
         idle_logs=idle_logs,
         event_tables=read.event_tables,
         commit_marks=plan.commit_marks,

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
+from raftq.accounting.balance import Balance
 from raftq.flow_queues import holds_flows
 from raftq.limits import SECOND
 from raftq.past.record import utc
@@ -16,8 +17,10 @@ from raftq.spark.analysis.aggregates import (
     Details,
     ErrorGroup,
     KeyLoad,
+    Stretch,
     Totals,
 )
+from raftq.spark.analysis.breakdown import Breakdown
 from raftq.spark.analysis.causes.evidence import Circumstances
 from raftq.spark.analysis.episodes import needs_no_consumer
 from raftq.spark.analysis.facts import Facts
@@ -58,13 +61,14 @@ class SubscriptionReport(NamedTuple):
     def cells(self) -> tuple[str, ...]:
         """Its row under `COLUMNS`."""
         totals = self.totals
-        counts = (totals.messages, totals.attempts, totals.failed, totals.dead, totals.waiting)
+        counts = (totals.messages, totals.attempts, totals.failed, totals.dead)
         durations = (totals.wait.p50, totals.wait.p99, totals.in_flight.p50, totals.in_flight.p99)
         is_judged = not needs_no_consumer(totals)  # A log that is only read by offset needs none.
         return (
             totals.name,
             totals.subscription,
             *map(str, counts),
+            str(totals.waiting) if is_judged else figures.NOTHING,
             *map(figures.duration, durations),
             figures.percentage(totals.slo_share if is_judged else None),
             figures.duration(totals.completion.p99),
@@ -77,7 +81,8 @@ class SubscriptionReport(NamedTuple):
 class AnalysisReport:
     """What an analysis found. Times are seconds since 1970, and None if there are no messages.
 
-    `findings` and `queues` begin with the worst. `gaps` says what the source lacks. `to_map()` gives the
+    `findings` and `queues` begin with the worst. `gaps` says what the source lacks. `balance` says what
+    became of each subscription's messages. `to_map()` gives the
     JSON of `raftq analyze --json`.
     """
 
@@ -90,9 +95,11 @@ class AnalysisReport:
     queues: Sequence[SubscriptionReport]
     omitted_subscriptions: int
     intervals_replayed: int = 0
+    balance: Sequence[Balance] = ()
 
     def to_map(self) -> dict[str, Any]:
         return {
+            "balance": [each.to_map() for each in self.balance],
             "source": self.source,
             "since": _time(self.since),
             "until": _time(self.until),
@@ -104,6 +111,12 @@ class AnalysisReport:
             "omitted_subscriptions": self.omitted_subscriptions,
             "intervals_replayed": self.intervals_replayed,
         }
+
+    def consumed_balances(self) -> list[Balance]:
+        """The balances without those of logs that nobody consumes, whose messages wait for nobody."""
+        totals = (queue.totals for queue in self.queues)
+        logs = {(each.name, each.subscription) for each in totals if needs_no_consumer(each)}
+        return [each for each in self.balance if (each.queue_name, each.subscription) not in logs]
 
     def headline(self) -> str:
         if len(self.findings) == 1:
@@ -140,6 +153,7 @@ def make_report(
             limits=aggregates.limits.get(totals.name, ()),
             crashers=details.crashers if details else (),
             groups=aggregates.groups,
+            silences=aggregates.silences.get(totals.name, ()),
         )
         verdict = verdict_on(totals, details, circumstances)
         queues.append(SubscriptionReport(totals, details, verdict.periods, verdict.note))
@@ -160,13 +174,13 @@ def make_report(
 
 
 def _with_replay(problem: Problem, archive: str, slo_seconds: float) -> Problem:
-    """The finding with its replay command, if it is about capacity."""
-    if problem.main_cause is None or not problem.main_cause.is_about_capacity:
+    """The finding with its replay command, if more consumers would have helped."""
+    if not problem.needs_consumers:
         return problem
     overloads = [
         Overload(part.name, part.subscription, part.extent, part.timeline)
         for part in problem.parts or [problem]
-        if part.extent is not None and part.timeline
+        if part.extent is not None and part.needs_consumers
     ]
     return replace(problem, replay=replay_command(archive, overloads, slo_seconds=slo_seconds))
 
@@ -203,17 +217,37 @@ def _problem_map(problem: Problem) -> dict[str, Any]:
     return _part_map(problem) | {
         "text": problem.text,
         "facts": _facts_map(problem.facts) if problem.facts.is_known else None,
+        "breakdown": _breakdown_map(problem.facts.breakdown),
         "parts": list(map(_part_map, problem.parts or [problem])),
         "replay_command": problem.replay_command,
     }
+
+
+def _breakdown_map(breakdown: Breakdown | None) -> dict[str, Any] | None:
+    if breakdown is None:
+        return None
+    rows = [
+        row._asdict()
+        | {"before": row.before and row.before._asdict(), "during": row.during._asdict()}
+        for row in breakdown.rows
+    ]
+    baseline = None
+    if breakdown.baseline is not None:
+        counts = {name: rows[0]["before"][name] for name in ("attempts", "failed")}
+        baseline = {**_span_map(breakdown.baseline), "arrived": breakdown.arrived, **counts}
+    return {**_span_map(breakdown.period), "baseline": baseline, "rows": rows}
+
+
+def _span_map(stretch: Stretch | None) -> dict[str, str | None]:
+    start, stop = stretch or (None, None)
+    return {"since": _time(start), "until": _time(stop)}
 
 
 def _facts_map(facts: Facts) -> dict[str, Any]:
     endings = facts.endings
     tasks = sorted(facts.tasks.items(), key=lambda item: (-item[1].in_flight_seconds, item[0]))
     return {
-        "since": _time(facts.period.start if facts.period else None),
-        "until": _time(facts.period.stop if facts.period else None),
+        **_span_map(facts.period),
         "deliveries": {
             "acked": endings.acked,
             "failed": endings.raised,
@@ -225,6 +259,7 @@ def _facts_map(facts: Facts) -> dict[str, Any]:
         },
         "acked_late": endings.acked_late,
         "repeated": endings.repeated,
+        "cancelled": endings.cancelled,
         "in_flight_seconds": round(facts.in_flight_seconds, 3),
         "tasks": [
             {"name": name, **task._asdict(), "in_flight_seconds": round(task.in_flight_seconds, 3)}

@@ -16,7 +16,7 @@ Rules:
 4. Only files that have such a name, with this archive's ARCHIVE, are deleted.
 5. A group's newest interval gets another DIGEST as it grows. Its earlier files are deleted before the new
    ones are written, or a query would count their rows twice.
-6. The tables of release 0.7.0 stay until their interval is saved again. Otherwise a report on one day would
+6. The tables of earlier releases stay until their interval is saved again. Otherwise a report on one day would
    take all earlier days away from queries.
 7. Tables that release 0.7.0 has begun are never shared. They were private in any directory, and that release
    itself created a group-writable one under a umask of 002.
@@ -40,11 +40,11 @@ from raftq.spark.archived_logs.parts import IntervalPart, PartKey
 from raftq.stores.directory_store import DirectoryStore
 from raftq.stores.s3_store import S3Store
 
-VERSION: Final = 3
+VERSION: Final = 4
 """Raise it whenever `event_tables` would give other rows or columns for the same entries."""
 
-_FORMER_VERSION: Final = 2
-"""That of release 0.7.0. Its tables serve queries, but no analysis."""
+_FORMER_VERSIONS: Final = (2, 3)
+"""Those of releases 0.7.0 and 0.8.0. Their tables serve queries, but no analysis."""
 _SHAREABLE: Final = b"These tables are shared if their directory is group-writable.\n"
 """The contents of the marker. That of release 0.7.0 is empty."""
 
@@ -88,8 +88,8 @@ class SavedTables:
         digest = _short_digest(version, part.start.index, part.last, interval.end.chain.hex())
         return f"{self._prefix}-{part.group:04}-{interval.number:08}-{digest}"
 
-    def _former_stem(self, part: IntervalPart) -> str:
-        return self._stem_in(_FORMER_VERSION, part)
+    def _former_stems(self, part: IntervalPart) -> set[str]:
+        return {self._stem_in(version, part) for version in _FORMER_VERSIONS}
 
     def prepare(self, parts: Iterable[IntervalPart]) -> None:
         """Create the directory, and delete the tables of all but these parts."""
@@ -101,8 +101,8 @@ class SavedTables:
         kept = set()
         for part in parts:
             stem = self._stem(part)
-            former = self._former_stem(part)
-            kept.add(former if former in whole and stem not in present else stem)
+            former = self._former_stems(part) & whole
+            kept.add(min(former) if former and stem not in present else stem)
         self._delete([file.name for file in own_files if file.stem not in kept])
         marker = self._read(self._marker)
         if marker is None:
@@ -184,10 +184,11 @@ class SavedTables:
         self._write(f"{_CHECKSUMS}/{stem}.sha256", _checksum(stem, files), may_share=may_share)
 
     def _delete_former(self, part: IntervalPart) -> None:
-        stem = self._former_stem(part)
-        checksum = f"{_CHECKSUMS}/{stem}.sha256"
-        if self._read(checksum) is not None:
-            self._delete([*(f"{table}/{stem}.parquet" for table in EventTables._fields), checksum])
+        for stem in self._former_stems(part):
+            checksum = f"{_CHECKSUMS}/{stem}.sha256"
+            if self._read(checksum) is not None:
+                tables = (f"{table}/{stem}.parquet" for table in EventTables._fields)
+                self._delete([*tables, checksum])
 
     def _read(self, name: str) -> bytes | None:
         try:

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from raftq.endings import KEY_DELETED, OVERFLOW, PURGED, RETENTION, SUPERSEDED, TTL_EXPIRED
 from raftq.failures import UNKNOWN_TASK
+from raftq.flow_queues import holds_flows
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import FAILED_MINUTE_SECONDS, Details, Stretch, Totals, hull
 from raftq.spark.analysis.causes import crashes_and_hangs, kinds
@@ -104,6 +105,18 @@ def findings_on_flows(
     waits = [replace(each, explanation=explanation) for each in _unexplained(template, totals)]
     dead = _dead(template, totals, details or Details(), None)
     return [*waits, *_removed(template, totals), *dead]
+
+
+def troubled_time(totals: Totals, details: Details) -> list[Stretch]:
+    """The one range of time in which all findings on the span lie, if there can be any."""
+    if holds_flows(totals.name):
+        problems = findings_on_flows(totals, details, ())
+    else:
+        problems = with_findings_on_span([], totals, details, ())
+    extents = [each.extent for each in problems if each.extent is not None]
+    if totals.endings.timed_out >= SAMPLE_MIN:  # The queue's limits decide if those are a finding.
+        extents.append(totals.extents["timed_out"])
+    return [hull(extents)] if extents else []
 
 
 def _template(totals: Totals, limits: Sequence[LimitsChange]) -> Problem:
@@ -353,7 +366,4 @@ def _failures(template: Problem, totals: Totals, details: Details) -> Iterator[P
 def _naming_task(problem: Problem, by_task: Mapping[str, int]) -> Problem:
     """The finding with the task that has more than half of its count, if one does."""
     task = next((name for name, own in by_task.items() if own > HALF * problem.count), None)
-    if task is None:
-        return problem
-    explanation = f"{problem.explanation} The task {task} had {by_task[task]:,}."
-    return replace(problem, task=task, explanation=explanation)
+    return replace(problem, task=task)

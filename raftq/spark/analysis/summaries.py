@@ -8,18 +8,23 @@ and end. A seam is a log index at which one read ends and the next begins.
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from heapq import nlargest
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import pyarrow as pa
 
+from raftq.accounting.balance import Balance, totals
 from raftq.limits import SECOND
 from raftq.past.events import HELD
 from raftq.past.waits import BEGAN, ENDED, FILTER
 from raftq.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.queue.journal import DEPARTED
-from raftq.spark.analysis.aggregates import Stretch
+from raftq.spark.analysis.aggregates import Silence, Stretch
+from raftq.spark.analysis.balances import discarded_at_send
 from raftq.spark.analysis.columns import integers, is_among, is_within
 from raftq.spark.analysis.event_tables import (
+    BLOCKED,
     CONSUMED,
     LEADERLESS,
     LIMITS,
@@ -36,6 +41,8 @@ from raftq.spark.time_span import TimeSpan
 
 _MARKS: Final = (BEGAN, ENDED, DEPARTED, *NOTES)
 _OUTAGES_MAX: Final = 1_000
+_SILENCES_MAX: Final = 20
+"""A queue keeps this many, of which a report examines a few."""
 
 
 class LogMark(NamedTuple):
@@ -69,6 +76,7 @@ class ReadSummary:
     """Those whose default subscription has had a delivery in the span."""
     served_queues: set[tuple[int, int]] = field(default_factory=set)
     """The Raft group and the queue of each delivery in the span."""
+    discarded_at_send: list[Balance] = field(default_factory=list)
     marks: list[LogMark] = field(default_factory=list)
     gaps: list[str] = field(default_factory=list)
     intervals_replayed: int = 0
@@ -90,6 +98,7 @@ class ReadSummary:
             self.first_time = int(covered.min())
 
     def add_deliveries(self, events: pa.Table, span: TimeSpan) -> None:
+        self.discarded_at_send = totals([*self.discarded_at_send, *discarded_at_send(events, span)])
         events = events.filter(events["delivery"].is_valid())
         events = events.filter(is_within(events["log_time"], span))
         served = events.group_by(["group", "queue"], use_threads=False).aggregate([])
@@ -199,6 +208,44 @@ def _stated_limits(marks: Iterable[LogMark]) -> Iterator[tuple[int, LimitsChange
                 if groups == {mark.group}:
                     yield queue, LimitsChange(since, QueueLimits())
                 groups.discard(mark.group)
+
+
+def silences_by_queue(
+    marks: Iterable[LogMark], served: Iterable[tuple[int, int]], span: Stretch
+) -> dict[int, list[Silence]]:
+    """By queue, the longest silences of its groups in the span. `served` has pairs of a group and a queue."""
+    elections = defaultdict(list)
+    blocked = []
+    for mark in marks:
+        if mark.event not in {LEADERLESS, BLOCKED}:
+            continue
+        start = max(mark.log_time / SECOND, span.start)
+        stretch = Stretch(start, min(mark.due_at / SECOND, span.stop))
+        if stretch.seconds > 0 and mark.event == LEADERLESS:
+            elections[mark.group].append(stretch)
+        elif stretch.seconds > 0:
+            blocked.append((mark, stretch))
+    found = defaultdict(list)
+    for mark, stretch in blocked:
+        has_election = any(map(stretch.overlap, elections[mark.group]))
+        found[mark.queue].append(Silence(stretch, has_blocked_send=True, has_election=has_election))
+    for group, queue in served:
+        longest = nlargest(_SILENCES_MAX, elections[group], key=attrgetter("seconds"))
+        found[queue] += [
+            Silence(each, has_blocked_send=False, has_election=True) for each in longest
+        ]
+    return {queue: _distinct(own) for queue, own in found.items()}
+
+
+def _distinct(silences: Iterable[Silence]) -> list[Silence]:
+    """Keep one silence for an outage that several groups have had. The proven and long ones come first."""
+    kept: list[Silence] = []
+    for each in sorted(
+        silences, key=lambda own: (-own.has_blocked_send, -own.stretch.seconds, own)
+    ):
+        if len(kept) < _SILENCES_MAX and not any(each.stretch.overlap(own.stretch) for own in kept):
+            kept.append(each)
+    return kept
 
 
 def outages_of(marks: Iterable[LogMark]) -> list[Stretch]:

@@ -116,6 +116,7 @@ def waits_of(periods: pa.Table, scope: AnalysisScope) -> pa.Table:
         is_acked_late=is_acked_late,
         is_repeated=is_attempt & follows & np.roll(endings["is_timed_out"], 1),
         is_expired=is_removed & is_among(periods["reason"], [TTL_EXPIRED]),
+        is_cancelled=is_among(periods["reason"], [CANCELLED]),
         is_overflowed=is_removed & is_among(periods["reason"], [OVERFLOW]),
         **{name: columns.timestamps(values).cast(pa.int64()) for name, values in times.items()},
     )

@@ -129,9 +129,6 @@ def slowdown(evidence: EpisodeEvidence) -> Cause | None:
     if task is None and (of_group := _slow_group(evidence)):
         return of_group._replace(evidence=f"{text} {of_group.evidence}")
     title = f"{task or 'jobs'} slowed down"
-    if task is None and _has_one_slow_consumer(evidence):
-        title += " on one consumer"
-        text += " One consumer had most of the long deliveries."
     return Cause(JOBS_SLOWED, title, text, task, general_title="jobs slowed down")
 
 
@@ -200,17 +197,6 @@ def _slow_task(evidence: EpisodeEvidence) -> str | None:
     return slowest if stands_out and exceeds_buffering and matters else None
 
 
-def _has_one_slow_consumer(evidence: EpisodeEvidence) -> bool:
-    """Whether one session had most long deliveries, while the others handled more than it did."""
-    sessions = evidence.close_up.sessions
-    session = evidence.culprit(sessions, "slow")
-    if session is None:
-        return False
-    own = total(sessions[session], evidence.phases.strain, "handled")
-    others = total(evidence.timeline, evidence.phases.strain, "handled") - own
-    return others >= max(_STANDS_OUT * own, SAMPLE_MIN)
-
-
 def slots_taken(evidence: EpisodeEvidence) -> Cause | None:
     """Detect that a task which is new, or usually takes little of the time in flight, took most of it."""
     phases = evidence.phases
@@ -223,14 +209,10 @@ def slots_taken(evidence: EpisodeEvidence) -> Cause | None:
         share = min(total(own, phases.strain, "in_flight") / strained_level, 1)
         if share <= max(HALF, _STANDS_OUT * usual_share):
             continue
-        before = (
-            f"against {figures.percentage(usual_share)} normally"
-            if usual_share
-            else "and none before"
+        text = (
+            f"It had {figures.percentage(share)} of the time in flight while the backlog grew, "
+            f"against {figures.percentage(usual_share)} in the baseline."
         )
-        text = f"It had {figures.percentage(share)} of the time in flight while the backlog grew, {before}."
-        if seconds := activity_of(pick(own, phases.whole)).in_flight_seconds:
-            text += f" Its deliveries lasted {figures.duration(seconds)} on average."
         title = f"{task} took most of the consumers' time"
         general_title = "some tasks took most of the consumers' time"
         return Cause(SLOTS_TAKEN, title, text, task, general_title=general_title)
@@ -263,7 +245,8 @@ def busy_elsewhere(evidence: EpisodeEvidence) -> Cause | None:
     name = figures.label(busiest.name, busiest.subscription)
     text = (
         f"The same consumers held {figures.number(during)} messages of {name} on average, against "
-        f"{figures.number(before)} before, and {figures.number(level(own, 'during'))} of this subscription."
+        f"{figures.number(before)} before, and {figures.number(level(own, 'during'))} of this subscription. "
+        "Give it workers of its own."
     )
     return Cause(CONSUMERS_BUSY, f"consumers were busy with {name}", text, may_be_elsewhere=True)
 

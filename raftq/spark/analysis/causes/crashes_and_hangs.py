@@ -219,7 +219,9 @@ def _hang(evidence: EpisodeEvidence) -> Cause | None:
         return None
     if not takes_time and len(holds) < HALF * evidence.late:
         return None
-    return _holding(holds, peak=max(each.stuck for each in evidence.whole))
+    cause = _holding(holds, peak=max(each.stuck for each in evidence.whole))
+    behind_keys = {key: sum(backlogs.values()) for key, backlogs in evidence.blocked.items()}
+    return cause._replace(key=with_most(behind_keys, evidence.count(timeline, "backlog")))
 
 
 def _is_unusual(hold: Hold, evidence: EpisodeEvidence) -> bool:

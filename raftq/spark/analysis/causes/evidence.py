@@ -16,6 +16,7 @@ from raftq.spark.analysis.aggregates import (
     CloseUp,
     Crash,
     Crasher,
+    Silence,
     Stretch,
     activity_of,
     endings_of,
@@ -58,6 +59,9 @@ class Circumstances(NamedTuple):
     crashers: Sequence[Crasher] = ()
     groups: Mapping[str, frozenset[int]] = {}
     """By the name of any queue, the Raft groups that served it."""
+    silences: Sequence[Silence] = ()
+    troubles: Sequence[Stretch] = ()
+    """The times of its incidents."""
 
     @property
     def own_groups(self) -> frozenset[int]:
@@ -82,7 +86,9 @@ class EpisodeEvidence:
         self.stretch = stretch
         self.circumstances = circumstances
         self.slo_seconds = circumstances.slo_seconds
-        self.phases = phases = phases_of(timeline, stretch, circumstances.slo_seconds)
+        self.phases = phases = phases_of(
+            timeline, stretch, self.slo_seconds, circumstances.troubles
+        )
         self.whole = pick(timeline, phases.whole)
         self.period = Stretch(self.whole[0].start, self.whole[-1].stop)
         self.late = sum(bucket.late for bucket in self.whole)
@@ -106,11 +112,18 @@ class EpisodeEvidence:
             for key, own in self.close_up.keys.items()
         }
 
+    def _gated_backlog(self, step: int) -> float:
+        gates = [*(each.backlogs for each in self.held_back), *self.blocked.values()]
+        return sum(backlogs.get(step, 0) for backlogs in gates)
+
     def is_gated(self, step: int) -> bool:
         """Whether a limit or the order by key blocked most of the step's backlog."""
-        gates = [*(each.backlogs for each in self.held_back), *self.blocked.values()]
-        gated = sum(backlogs.get(step, 0) for backlogs in gates)
-        return gated > 0 and gated >= MOST * self.timeline[step].backlog
+        return 0 < self._gated_backlog(step) >= MOST * self.timeline[step].backlog
+
+    def is_mostly_gated(self) -> bool:
+        """Whether they blocked half of the episode's backlog, which no idle consumer could then have taken."""
+        gated = sum(map(self._gated_backlog, self.phases.whole))
+        return 0 < gated >= HALF * self.count(self.timeline, "backlog")
 
     def count(self, timeline: Sequence[Bucket], field: str) -> float:
         """The sum of a field over the episode."""
@@ -175,4 +188,4 @@ def with_most(
 
 
 def quoted_key(key: bytes) -> str:
-    return figures.quoted(key.decode("utf-8", "backslashreplace"))
+    return figures.quoted(figures.key_text(key))

@@ -6,6 +6,7 @@ timeline (`CloseUp`), and its `strain` is the time in which the backlog grew.
 """
 
 from collections.abc import Sequence
+from itertools import chain
 from typing import Final
 
 from raftq.failures import UNKNOWN_TASK
@@ -13,11 +14,11 @@ from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Bucket, CloseUp
 from raftq.spark.analysis.causes import load
 from raftq.spark.analysis.causes.evidence import (
+    GOOD_PART,
     HALF,
     MOST,
     SAMPLE_MIN,
     EpisodeEvidence,
-    quoted_key,
     total,
     with_most,
 )
@@ -77,16 +78,11 @@ def failures_in(close_up: CloseUp, steps: Sequence[int], *, normal: Sequence[int
     task = with_most(by_task, excess(close_up.timeline))
     key = with_most(by_key, raised)
     text = f"{raised:,} of the queue's {figures.counted(handled, 'attempt')} failed"
-    has_normal = total(close_up.timeline, normal, "handled") > 0
-    text += f", against {figures.percentage(usual_share)} normally." if has_normal else "."
-    text += commonest_error(close_up, steps)
-    if key is not None:
-        text += f" Most had the key {quoted_key(key)}."
-    title = f"{task or 'jobs'} failed"
+    if usual := round(total(close_up.timeline, normal, "handled")):
+        text += f", against {round(usual_share * usual):,} of {usual:,} in the baseline"
+    text += f".{commonest_error(close_up, steps)}"
+    title = f"{task or 'jobs'} failed{_on_few_consumers(close_up, steps)}"
     general_title = "jobs failed"
-    if one_consumer := _one_consumer(close_up, steps):
-        title += " on one consumer"
-        text += one_consumer
     errors = close_up.errors.items()
     unknown = sum(
         total(own, steps, "raised") for name, own in errors if name.startswith(UNKNOWN_TASK)
@@ -107,25 +103,20 @@ def commonest_error(close_up: CloseUp, steps: Sequence[int]) -> str:
     return f" {counts[error]:,} ended with {figures.quoted(error)}."
 
 
-def _one_consumer(close_up: CloseUp, steps: Sequence[int]) -> str:
-    """A sentence if one session had most failures, and the others hardly failed at what they handled."""
-    raised = total(close_up.timeline, steps, "raised")
-    by_session = {each: total(own, steps, "raised") for each, own in close_up.sessions.items()}
-    session = with_most(by_session, raised)
-    if session is None:
-        return ""
-    own_raised = by_session[session]
-    own_handled = total(close_up.sessions[session], steps, "handled")
-    others_raised = raised - own_raised
-    others_handled = total(close_up.timeline, steps, "handled") - own_handled
-    expected = others_handled * own_raised / own_handled
-    # The others must have handled enough that, failing at this consumer's rate, they would have shown it.
+def _on_few_consumers(close_up: CloseUp, steps: Sequence[int]) -> str:
+    """The end of a title if some sessions had most failures, and the others hardly failed at what they handled."""
+    shares = [pick(own, steps) for own in close_up.sessions.values()]
+    worst = max(map(_raised_share, shares), default=0)
+    failing = [own for own in shares if _raised_share(own) > GOOD_PART * worst]
+    buckets = list(chain.from_iterable(failing))
+    whole = pick(close_up.timeline, steps)
+    others_raised = sum(each.raised for each in whole) - sum(each.raised for each in buckets)
+    others_handled = sum(each.handled for each in whole) - sum(each.handled for each in buckets)
+    # The others must have handled enough that, failing at the same rate, they would have shown it.
+    expected = others_handled * _raised_share(buckets)
     if expected < 2 * SAMPLE_MIN or others_raised > (1 - MOST) * expected:
         return ""
-    return (
-        f" One consumer failed {own_raised:,.0f} of its {own_handled:,.0f} attempts, "
-        f"and the others {others_raised:,.0f} of {others_handled:,.0f}."
-    )
+    return " on one consumer" if len(failing) == 1 else f" on {len(failing):,} consumers"
 
 
 def _raised_share(buckets: Sequence[Bucket]) -> float:

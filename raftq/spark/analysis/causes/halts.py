@@ -4,15 +4,11 @@
 SLO, and gets a `Cause` or None.
 """
 
-from typing import Final
-
 from raftq.spark.analysis import figures
-from raftq.spark.analysis.aggregates import Bucket, Stretch
+from raftq.spark.analysis.aggregates import Bucket, Silence, Stretch
 from raftq.spark.analysis.causes.evidence import GOOD_PART, HALF, IDLE, EpisodeEvidence
 from raftq.spark.analysis.causes.kinds import CLUSTER_DOWN, CONSUMERS_GONE, PAUSED, STALLED, Cause
-
-_SILENCED_MIN: Final = 10
-"""If this many messages would normally arrive in some time, chance leaves it silent once in 20,000."""
+from raftq.spark.analysis.outages import SILENCED_MIN
 
 
 def pause(evidence: EpisodeEvidence) -> Cause | None:
@@ -24,17 +20,28 @@ def pause(evidence: EpisodeEvidence) -> Cause | None:
 
 
 def outage(evidence: EpisodeEvidence) -> Cause | None:
-    """Detect that the Raft group had no leader.
+    """Detect a proven outage, or that the Raft group had no leader.
 
     An idle group's log is silent too, so this subscription must have had work and done none.
     """
-    outages = [each for each in evidence.circumstances.outages if _interrupts(each, evidence)]
-    longest = evidence.longest_halt(outages)
-    if longest is None:
-        return None
-    seconds = figures.duration(longest.seconds)
-    text = f"The log has no entry for {seconds}, and goes on under a newly elected leader."
-    return Cause(CLUSTER_DOWN, "the cluster was down", text)
+    circumstances = evidence.circumstances
+    silences = {
+        each: Silence(each, has_blocked_send=False, has_election=True)
+        for each in circumstances.outages
+        if _interrupts(each, evidence)
+    }
+    silences |= {each.stretch: each for each in circumstances.silences}
+    longest = evidence.longest_halt(list(silences))
+    return None if longest is None else outage_cause(silences[longest])
+
+
+def outage_cause(silence: Silence) -> Cause:
+    text = f"For {figures.duration(silence.stretch.seconds)}, nothing was stored, delivered or acknowledged"
+    text += ", although a send was waiting." if silence.has_blocked_send else "."
+    if silence.has_election:
+        text += " The log goes on under a newly elected leader."
+        return Cause(CLUSTER_DOWN, "the cluster was down", text)
+    return Cause(STALLED, "the cluster stood still", f"{text} Look at the nodes and the network.")
 
 
 def _interrupts(silence: Stretch, evidence: EpisodeEvidence) -> bool:
@@ -61,7 +68,7 @@ def stall(evidence: EpisodeEvidence) -> Cause | None:
     expected = evidence.normal.arrival_rate * silence.seconds
     afterwards = Stretch(silence.stop, silence.stop + GOOD_PART * silence.seconds)
     resumes = any(bucket.arrived for bucket in afterwards.of(evidence.timeline))
-    if expected < _SILENCED_MIN or not resumes:
+    if expected < SILENCED_MIN or not resumes:
         return None
     text = (
         f"For {figures.duration(silence.seconds)}, nothing was sent, delivered or acknowledged, "

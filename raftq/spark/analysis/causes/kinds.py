@@ -56,5 +56,5 @@ class Cause(NamedTuple):
 
     @property
     def is_about_capacity(self) -> bool:
-        """Whether consumers were at work, and more of them could have been the remedy."""
+        """Whether consumers were at work on this subscription, and more of them could have been the remedy."""
         return self.kind in _OF_CAPACITY and not self.is_absence

@@ -13,6 +13,7 @@ from raftq.spark.analysis.aggregates import Bucket
 from raftq.spark.analysis.causes.evidence import (
     GOOD_PART,
     HALF,
+    MOST,
     SAMPLE_MIN,
     EpisodeEvidence,
     quoted_key,
@@ -40,8 +41,6 @@ def limit(evidence: EpisodeEvidence) -> Cause | None:
     text = f"For {seconds}, messages were due while deliveries were at the queue's {reached}."
     by_key = {each.key: sum(each.backlogs.values()) for each in found if each.key is not None}
     key = with_most(by_key, sum(by_key.values()), least=0)
-    if key is not None:
-        text += f" Most had the key {quoted_key(key)}."
     text += " More consumers would not have helped."
     task = evidence.culprit(evidence.close_up.tasks, "late")
     title = f"messages waited for {reached.option}"
@@ -106,7 +105,8 @@ def blocked_key(evidence: EpisodeEvidence) -> Cause | None:
 def hot_key(evidence: EpisodeEvidence, *, has_weakness: bool) -> Cause | None:
     """Detect that most late messages have one key, while the others were on time.
 
-    If consumers also lost capacity (`has_weakness`), the key is blamed only if more of it arrived.
+    If consumers also lost capacity (`has_weakness`), the key is blamed only if more of it arrived, or if the
+    order by key held back most of the backlog. One long job that holds its key looks like a general slowdown.
     """
     key = evidence.culprit(evidence.close_up.keys, "late")
     if key is None:
@@ -115,11 +115,13 @@ def hot_key(evidence: EpisodeEvidence, *, has_weakness: bool) -> Cause | None:
     late = round(evidence.count(own, "late"))
     others = round(evidence.count(evidence.timeline, "arrived") - evidence.count(own, "arrived"))
     others_late = evidence.late - late
-    if others < SAMPLE_MIN or others_late > HALF * others:
+    behind_key = sum(evidence.blocked.get(key, {}).values())
+    is_held = behind_key > MOST * evidence.count(evidence.timeline, "backlog")
+    if (others < SAMPLE_MIN and not is_held) or others_late > HALF * others:
         return None
     if evidence.count(own, "raised") > GOOD_PART * late:
         return None
-    if has_weakness and not evidence.excess(own, "arrived"):
+    if has_weakness and not is_held and not evidence.excess(own, "arrived"):
         return None
     text = (
         f"{late:,} of the late messages had this key, whereas {others_late:,} of "

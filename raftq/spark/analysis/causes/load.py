@@ -14,7 +14,6 @@ from raftq.spark.analysis.causes.evidence import (
     MOST,
     EpisodeEvidence,
     Label,
-    quoted_key,
     total,
     with_most,
 )
@@ -32,8 +31,6 @@ def burst(evidence: EpisodeEvidence) -> Cause | None:
     task = _source_of(excess, evidence.close_up.tasks, evidence)
     key = _source_of(excess, evidence.close_up.keys, evidence)
     text = f"Arrivals rose {_change(normal.arrival_rate, evidence.growth.arrival_rate, evidence)}."
-    if key is not None:
-        text += f" Most of the rise had the key {quoted_key(key)}."
     if total(evidence.timeline, evidence.phases.growth, "scheduled") >= MOST * excess:
         text += " Most had been sent earlier, and were scheduled for this time."
     title = f"arrivals of {task} rose" if task else "arrivals rose"
