@@ -46,12 +46,12 @@ class _Claim(NamedTuple):
     def all_if(self, is_valid: bool) -> _Ranges:
         return [self.bounds] if is_valid else []
 
-    def is_addressed_by(self, kind: type) -> bool:
+    def is_addressed_by(self, kind: type[Cancel | Purge | PurgeDead | Redrive]) -> bool:
         """Whether the command is of this kind, and names the partition and the subscription."""
         command = self.step.command
-        if type(command) is not kind or (command.queue, command.partition) != self.books.key:
+        if not isinstance(command, kind) or (command.queue, command.partition) != self.books.key:
             return False
-        return kind is Cancel or command.subscription == self.account.name
+        return isinstance(command, Cancel) or command.subscription == self.account.name
 
     def permitted(self) -> _Ranges:
         offsets = self.step.permitted.get((self.account, self.change.reason))

@@ -105,7 +105,7 @@ class Step:
         if self._named is None:
             self._named = {}
             for each in command.changes:
-                key = (command.queue, each.partition, command.subscription, each.action)
-                self._named.setdefault(key, RangeSet()).include(each.offset, each.offset + 1)
+                named = (command.queue, each.partition, command.subscription, each.action)
+                self._named.setdefault(named, RangeSet()).include(each.offset, each.offset + 1)
         key = (change.queue, change.partition, change.subscription, action)
         return self._named.get(key, RangeSet())

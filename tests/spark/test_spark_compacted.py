@@ -399,6 +399,8 @@ def test_the_verdict_says_how_far_history_goes(cluster, leader, tmp_path):
         "deliveries": 0,
         "settled": 0,
         "transactions": 0,
+        "balance": 0,
+        "rules": 0,
     }
     counted = {each.name: each.figures for each in report.audits}
     assert counted["integrity"]["bodies_released"] > 22

@@ -8,6 +8,7 @@ from unittest.mock import patch
 from raftq.accounting.stretches import History
 from raftq.log_replay import Replay
 from raftq.queue.machine import QueueMachine
+from raftq.sim import run as simulator
 from raftq.sim.deployment.monitor import ReplicaMonitor
 from raftq.spark.audits.lifecycle import EventSummary
 from raftq.spark.logs.events import steps_of
@@ -71,3 +72,19 @@ def audit_logs(logs, every):
         histories.setdefault(cluster, History()).extend(stretches)
         found += findings
     return found, [each for history in histories.values() for each in history.balances({})]
+
+
+def audit_simulation(simulate, lengths):
+    """Run a simulation. Returns its result, and that of `audit_logs` for each length of the intervals."""
+    audits = []
+    violations_of = simulator.violations_of
+
+    def audit_afterwards(*arguments):
+        violations = violations_of(*arguments)
+        # A seed may shrink the state machine's bounds, and its logs replay only while those are in force.
+        audits.extend(audit_logs(logs, every) for every in lengths)
+        return violations
+
+    with recorded_logs() as logs, patch.object(simulator, "violations_of", audit_afterwards):
+        result = simulate()
+    return result, audits or [audit_logs(logs, every) for every in lengths]
