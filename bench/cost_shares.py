@@ -11,6 +11,7 @@ start, and a JVM and Python workers if it has any. --checkout measures the comma
 import argparse
 import asyncio
 import json
+import os
 import statistics
 import sys
 from pathlib import Path
@@ -50,12 +51,13 @@ def record(directory: Path, jobs: int) -> None:
 def measure(
     arguments: list[str], checkout: Path, rounds: int, node_seconds: float
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The report of a command, and the costs of its median round."""
+    """The report of a command, and the costs of its median round. A first run only fills the caches."""
     command = [sys.executable, "-m", "raftq", *arguments, "--json"]
-    reports, costs = zip(*(run_sampled(command, checkout) for _ in range(rounds)), strict=True)
+    report, _ = run_sampled(command, checkout)
+    costs = [run_sampled(command, checkout)[1] for _ in range(rounds)]
     totals = [sum(each["cpu_seconds"].values()) for each in costs]
     median = statistics.median_low(totals)
-    return reports[0], {
+    return report, {
         "percent_of_node": round(100 * median / node_seconds, 1),
         "cpu_seconds": costs[totals.index(median)]["cpu_seconds"],
         "rounds": [round(total, 1) for total in totals],
@@ -76,6 +78,9 @@ def main() -> None:
         record(directory, options.jobs)
     served = json.loads((directory / "served.json").read_text())
     print(json.dumps(served), flush=True)
+    # An installed package has bytecode, so the commands must not compile at each start.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    os.environ["PYTHONPYCACHEPREFIX"] = str(directory / "bytecode")
     data = str(directory / "n1")
     method = options.checkout, options.rounds, served["node_cpu_seconds"]
 
