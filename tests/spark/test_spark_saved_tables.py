@@ -23,18 +23,21 @@ from support.server_world import World
 from support.small_segments import SMALL
 from typer.testing import CliRunner
 
+from raftq import Client
 from raftq.archive.writer import GroupWriter, IntervalSizes
 from raftq.calls.format import Call, encode
 from raftq.cli.main import app
+from raftq.embedded import Node
 from raftq.errors import InvalidArgument
 from raftq.sim.backups.store import MemoryStore
 from raftq.spark.analysis import analyze as analyze_module
-from raftq.spark.analysis import event_tables, pairing_tasks, scans, sources
+from raftq.spark.analysis import event_tables, pairing_tasks, reading, scans, sources
 from raftq.spark.analysis.analyze import analyze
 from raftq.spark.analysis.error_groups import error_group
 from raftq.spark.analysis.history import read_history
 from raftq.spark.analysis.reading import read_periods
 from raftq.spark.analysis.saved_tables import SavedTables
+from raftq.spark.java import SparkUnavailableError
 from raftq.spark.time_span import ALL_TIME
 from raftq.stores.opening import open_store
 
@@ -111,6 +114,46 @@ def test_the_division_of_the_work_changes_nothing(varied, monkeypatch):
     monkeypatch.setattr(pairing_tasks, "_BLOCK_OFFSETS", 2)
     monkeypatch.setattr(pairing_tasks, "bucket_count", lambda *_: 5)
     assert run(varied.root, slo=3) == expected
+
+
+@pytest.mark.parametrize("step", [None, "span", "past", "pairing"])
+def test_spark_starts_only_for_a_large_step_and_changes_nothing(step, spark, varied, monkeypatch):
+    def start(_master):
+        starts.append(step)
+        return nullcontext(spark)
+
+    def is_large(work):
+        return bool(work.reads) and step == ("span" if work.messages is None else "past")
+
+    options = {"slo": 3, "since": varied.end - 40}
+    expected = run(varied.root, **options)
+    starts = []
+    monkeypatch.setattr(analyze_module, "_own_session", start)
+    if step == "pairing":
+        monkeypatch.setattr(reading, "_IN_PROCESS_ROWS_MAX", 1)
+    elif step is not None:
+        monkeypatch.setattr(reading, "_is_large", is_large)
+    assert run(varied.root, **options) == expected
+    assert starts == ([step] if step else [])
+
+
+def test_a_data_directory_needs_spark_only_if_it_is_large_or_a_cluster_is_named(
+    tmp_path, monkeypatch
+):
+    def lack_java(_master):
+        raise SparkUnavailableError("no Java")
+
+    with Node(data=tmp_path) as node, Client(node.url) as client:
+        client.create_queue("jobs")
+        client.send("jobs", b"job")
+        client.ack(client.receive("jobs", wait=60))
+    monkeypatch.setattr(analyze_module, "_own_session", lack_java)
+    assert [queue["attempts"] for queue in run(tmp_path)[0]["queues"]] == [1]
+    with pytest.raises(SparkUnavailableError):
+        analyze(tmp_path, master="spark://127.0.0.1:7077")
+    monkeypatch.setattr(reading, "_IN_PROCESS_BYTES_MAX", 100)
+    with pytest.raises(SparkUnavailableError):
+        analyze(tmp_path)
 
 
 def test_excerpts_give_the_periods_of_a_history(spark, varied):

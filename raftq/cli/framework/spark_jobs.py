@@ -1,5 +1,6 @@
 """Options, progress and error handling shared by the commands that read recorded logs with Spark."""
 
+import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Final
@@ -59,6 +60,19 @@ def spark_errors() -> Iterator[None]:
     except SparkQueryError as error:
         lines = [line for line in str(error).splitlines() if line and not line[0].isspace()]
         raise RaftqError(f"Spark failed: {' '.join(lines[:6])}", outcome="unknown") from error
+
+
+@contextmanager
+def lasting_imports() -> Iterator[None]:
+    """Keep the garbage collector off what the block imports. Its visits would be a tenth of a small job."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        if was_enabled:
+            gc.enable()
 
 
 def steps(progress: ProgressBar) -> Callable[[str, int, int | None], None]:

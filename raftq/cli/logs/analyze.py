@@ -97,7 +97,7 @@ def analyze(
 ) -> None:
     """Explain how long messages waited, why they waited too long, and what failed.
 
-    It replays the log on Spark, and reports on each queue and subscription. Time in flight includes
+    It replays the log, on Spark if it is large, and reports on each queue and subscription. Time in flight includes
     prefetching. Gaps in the source are listed. Findings do not change the exit status. Needs the
     extra `spark`.
 
@@ -113,8 +113,9 @@ def analyze(
         _check_writable(html)
     with spark_jobs.spark_errors(), ProgressBar() as progress:
         # Spark is optional, and slow to import.
-        from raftq.spark.analysis.analyze import analyze as run  # noqa: PLC0415
-        from raftq.spark.analysis.html_report import render_html  # noqa: PLC0415
+        with spark_jobs.lasting_imports():
+            from raftq.spark.analysis.analyze import analyze as run  # noqa: PLC0415
+            from raftq.spark.analysis.html_report import render_html  # noqa: PLC0415
 
         report = run(
             source or url,

@@ -1,6 +1,6 @@
 """Implements `raftq analyze`: how long messages waited, how long they were in flight, what failed, and why.
 
-It replays the Raft logs on Spark, pairs each delivery with its outcome, and turns the statistics into
+It replays the Raft logs, on Spark if they are large, pairs each delivery with its outcome, and turns the statistics into
 findings for an operator. The modules, in the order of the work:
 
     analyze        the entry point, which runs the steps below

@@ -1,10 +1,10 @@
 """The entry point of an analysis: `analyze` reads a log, measures its waits and failures, and returns a report.
 
-The command `raftq analyze` calls it, and so can programs. It starts Spark unless it is given a session.
+The command `raftq analyze` calls it, and so can programs. It starts Spark if the source is large.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
@@ -86,7 +86,8 @@ def analyze(
             same path. Only the files of an earlier analysis are replaced.
         tables: A directory or s3://BUCKET/PREFIX that keeps Parquet tables of an archive's
             intervals, so that each is replayed only once. Those of pruned intervals are deleted.
-        spark: The session to run on. Without one, a session is started and stopped.
+        spark: The session to run on. Without one, a session is started and stopped, unless the source
+            is small, the master is local and there is no `to`. Then this process does the work.
         master: The Spark master of that session.
         progress: Called with a description, the work done and the total.
         **options: Options of the data source, such as `tlsCa`.
@@ -104,14 +105,16 @@ def analyze(
     directory = None if to is None else parquet_files.checked_directory(to)
     source_options = scans.reader_options(places, queues, options)
     store = None if tables is None else _tables_store(tables, places)
-    if spark is None:
-        progress("starting Spark", 0, None)
-    starting = _own_session(master) if spark is None else nullcontext(spark)
-    with starting as running, task_errors(), ExitStack() as lifetime:
+    with ExitStack() as own_session, task_errors(), ExitStack() as lifetime:
+        start_spark = partial(_start_spark, own_session, master, progress)
+        if spark is None and (directory is not None or not is_local(master)):
+            spark = start_spark()
         progress("replaying the log", 0, None)
         # This is taken before the read, because a cluster's log may grow during it.
         read_at = round(datetime.now(UTC).timestamp() * SECOND)
-        reading = read_periods(running, source_options, span, lifetime, tables=store)
+        reading = read_periods(
+            spark, source_options, span, lifetime, tables=store, start_spark=start_spark
+        )
         if any(map(is_url, places)):
             reading = _lasting_until(reading, read_at, span)
         # A period is one wait of a message, with the delivery that ended it, if any.
@@ -229,6 +232,13 @@ def _early_ends(scope: AnalysisScope, span: TimeSpan) -> Iterator[str]:
         yield f"some groups are archived only up to {end:%Y-%m-%dT%H:%M:%SZ}"
     if span.since is not None and scope.until < span.since:
         yield f"the source has nothing from {scans.moment(span.since):%Y-%m-%dT%H:%M:%SZ} on"
+
+
+def _start_spark(lifetime: ExitStack, master: str, progress: Progress) -> SparkSession:
+    progress("starting Spark", 0, None)
+    spark = lifetime.enter_context(_own_session(master))
+    progress("replaying the log", 0, None)
+    return spark
 
 
 @contextmanager

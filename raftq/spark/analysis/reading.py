@@ -8,7 +8,7 @@ Saved tables and replays give the same rows, and nothing here knows which it has
 span are chosen afterwards, so the saved tables of an archive serve every analysis.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
@@ -22,6 +22,7 @@ from pyspark.sql import SparkSession
 from raftq.accounting.balance import Balance
 from raftq.archive.repository import find_archive
 from raftq.errors import Busy, Corrupted
+from raftq.limits import MIB
 from raftq.past.waits import BEGAN, ENDED
 from raftq.spark.analysis import offset_ranges, pairing_tasks, scans, summaries
 from raftq.spark.analysis.columns import integers, is_among, is_within
@@ -41,6 +42,10 @@ from raftq.stores.s3_store import S3Store
 _TABLES: Final = 0
 _SUMMARY: Final = 1
 """The keys of what a read gives."""
+_IN_PROCESS_BYTES_MAX: Final = 32 * MIB
+"""Replaying this many bytes of single jobs takes about the CPU time of starting Spark."""
+_IN_PROCESS_ROWS_MAX: Final = 2_000_000
+"""This process keeps all periods in memory. Few bytes can give many, as with hundreds of subscriptions."""
 _GAPS_MAX: Final = 1_000
 _BEFORE_THE_SPAN: Final = "older messages may have waited longer, because of damage before the span"
 
@@ -107,9 +112,11 @@ def read_periods(
     in_full: bool = False,
     allow_gaps: bool = True,
     log_leases: ExitStack | None = None,
+    start_spark: Callable[[], SparkSession] | None = None,
 ) -> SpanReading:
-    """Read the source that `scans.reader_options` has named. Without a session, this process does.
+    """Read the source that `scans.reader_options` has named.
 
+    Without a session this process does the work, until a step is so large that it calls `start_spark`.
     Caches last until `lifetime` closes, because Spark may repeat any read. So do the leases that keep a cluster
     from compacting its logs, unless `log_leases` closes earlier. `in_full` is that of `event_tables_of`.
 
@@ -117,19 +124,16 @@ def read_periods(
     """
     options = scans.within(options, span)
     parsed = parse_options({**options, "table": "events"})
-    plan: ArchiveReadPlan | LogReadPlan
-    if (archive := find_archive(parsed.paths)) is None:
-        options.pop("since", None)
-        plan = LogReadPlan(options, log_leases or lifetime, allow_gaps=allow_gaps, in_full=in_full)
-    else:
-        DataSourceOptions(options).warn_unknown(FILE_OPTIONS)
-        plan = ArchiveReadPlan(archive, parsed, tables, in_full=in_full)
+    plan = _plan(options, tables, log_leases or lifetime, allow_gaps=allow_gaps, in_full=in_full)
     _check_gaps(plan.gaps, allow_gaps)
     choice = _ReadFilter(span, plan.queues, parsed.partitions)
     interest = LookBackSelector(purpose, until=_earliest(span.until, plan.latest_time))
 
     first_choice = choice._replace(interest=interest if plan.looks_back else None)
-    event_tables, in_span = _run(spark, plan.first_round(), first_choice, lifetime)
+    first_round = plan.first_round()
+    if spark is None and start_spark and _is_large(first_round):
+        spark = start_spark()
+    event_tables, in_span = _run(spark, first_round, first_choice, lifetime)
     gaps = [*plan.gaps, *(gap for each in in_span for gap in each.gaps)]
     _check_gaps(gaps, allow_gaps)
     seams = summaries.seams_of(in_span)
@@ -139,18 +143,19 @@ def read_periods(
 
     candidates = chain.from_iterable(each.candidates for each in in_span)
     second_round = plan.second_round(spark, in_span, interest.messages(candidates, idle_logs))
+    if spark is None and start_spark and _is_large(second_round):
+        spark = start_spark()
+        event_tables = _moved_to(spark, event_tables)
     read = _with_pasts(spark, event_tables, second_round, choice, lifetime)
     plan.finish()
-    earlier_gaps = [gap for each in read.earlier for gap in each.gaps]
-    # Both rounds read the same files, and would list their damage twice with different wording.
-    if archive is None and not gaps:
-        gaps = earlier_gaps
-    elif archive is not None and earlier_gaps and purpose is ReadPurpose.REPORT:
-        gaps.append(f"{_BEFORE_THE_SPAN}: {min(earlier_gaps)}")
+    gaps = _with_earlier_gaps(gaps, read.earlier, plan, purpose)
     _check_gaps(gaps, allow_gaps)
 
     everything = [*read.earlier, *in_span]
     rows = sum(each.new_rows(seams) for each in everything)
+    if spark is None and start_spark and rows > _IN_PROCESS_ROWS_MAX:
+        spark = start_spark()
+        read = read._replace(to_pair=_moved_to(spark, read.to_pair))
     buckets = pairing_tasks.bucket_count(TaskRunner(spark), rows)
     periods = pairing_tasks.paired(
         read.to_pair,
@@ -159,16 +164,14 @@ def read_periods(
         restatements=summaries.restatements_of(_new_marks(everything, seams | read.bridged, span)),
         since=span.since or 0,
     )
-    first_time = _earliest(*(each.first_time or None for each in in_span))
-    last_time = max([plan.archive_end or 0, *(each.last_time for each in in_span)])
-    until = _earliest(last_time, span.until)
+    since, until = _covered(span, in_span, plan.archive_end)
     return SpanReading(
         periods=periods.cached(lifetime),
         buckets=buckets,
         names=plan.names,
         marks=marks,
         gaps=sorted(set(gaps))[:_GAPS_MAX],
-        since=min(max(first_time, span.since or 0), until),
+        since=since,
         until=until,
         archive_end=plan.archive_end,
         intervals_replayed=sum(each.intervals_replayed for each in everything),
@@ -178,6 +181,55 @@ def read_periods(
         event_tables=read.event_tables,
         commit_marks=plan.commit_marks,
     )
+
+
+def _plan(
+    options: Mapping[str, str],
+    tables: DirectoryStore | S3Store | None,
+    log_leases: ExitStack,
+    *,
+    allow_gaps: bool,
+    in_full: bool,
+) -> ArchiveReadPlan | LogReadPlan:
+    parsed = parse_options({**options, "table": "events"})
+    if (archive := find_archive(parsed.paths)) is None:
+        from_start = {name: value for name, value in options.items() if name != "since"}
+        return LogReadPlan(from_start, log_leases, allow_gaps=allow_gaps, in_full=in_full)
+    DataSourceOptions(options).warn_unknown(FILE_OPTIONS)
+    return ArchiveReadPlan(archive, parsed, tables, in_full=in_full)
+
+
+def _with_earlier_gaps(
+    gaps: list[str],
+    earlier: Sequence[ReadSummary],
+    plan: ArchiveReadPlan | LogReadPlan,
+    purpose: ReadPurpose,
+) -> list[str]:
+    earlier_gaps = [gap for each in earlier for gap in each.gaps]
+    if isinstance(plan, LogReadPlan):
+        # Both rounds read the same files, and would list their damage twice with different wording.
+        return gaps or earlier_gaps
+    if earlier_gaps and purpose is ReadPurpose.REPORT:
+        return [*gaps, f"{_BEFORE_THE_SPAN}: {min(earlier_gaps)}"]
+    return gaps
+
+
+def _covered(
+    span: TimeSpan, in_span: Sequence[ReadSummary], archive_end: int | None
+) -> tuple[int, int]:
+    """The start and the end of the part of the span that the source has."""
+    first_time = _earliest(*(each.first_time or None for each in in_span))
+    last_time = max([archive_end or 0, *(each.last_time for each in in_span)])
+    until = _earliest(last_time, span.until)
+    return min(max(first_time, span.since or 0), until), until
+
+
+def _is_large(work: ReadRound) -> bool:
+    return bool(work.reads) and (work.size is None or work.size > _IN_PROCESS_BYTES_MAX)
+
+
+def _moved_to(spark: SparkSession, tables: Dataset) -> Dataset:
+    return dataset_of(spark, tables.collect(), tasks=TaskRunner(spark).slots)
 
 
 def _with_pasts(
@@ -224,7 +276,7 @@ def _run(
     spark: SparkSession | None, work: ReadRound, choice: _ReadFilter, lifetime: ExitStack
 ) -> tuple[Dataset, list[ReadSummary]]:
     """Run a round of reads. Returns their event tables, and the summary of each."""
-    reads = dataset_of(spark, work.reads, tasks=work.tasks(TaskRunner(spark).slots))
+    reads = dataset_of(spark, work.reads, tasks=work.tasks(TaskRunner(spark)))
     results = reads.map(partial(_run_read, choice)).cached(lifetime)
     found = results.with_key(_SUMMARY).collect()
     known_gaps = {gap for summary in found for gap in summary.gaps}

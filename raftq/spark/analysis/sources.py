@@ -68,11 +68,10 @@ class ReadRound(NamedTuple):
     bridges: Sequence[tuple[Place, Place]] = ()
     """The end of a read and the start of the next, between which nothing happened to `messages`."""
 
-    def tasks(self, slots: int) -> int:
+    def tasks(self, runner: TaskRunner) -> int:
         if self.size is None:
             return len(self.reads)
-        worthwhile = min(slots, self.size // _TASK_BYTES_MIN)
-        return max(worthwhile, self.size // _TASK_BYTES_MAX, 1)
+        return runner.task_count(self.size, size_min=_TASK_BYTES_MIN, size_max=_TASK_BYTES_MAX)
 
 
 class ArchiveReadPlan:
@@ -237,7 +236,8 @@ class LogReadPlan:
         self.commit_marks: Mapping[int, int] = {span.group: span.mark for span in self._spans}
 
     def first_round(self) -> ReadRound:
-        return ReadRound([partial(_replay, span, self._in_full) for span in self._spans])
+        reads = [partial(_replay, span, self._in_full) for span in self._spans]
+        return ReadRound(reads, size=sum(each.size for span in self._spans for each in span.chunks))
 
     def second_round(
         self, _spark: SparkSession | None, summaries: Sequence[ReadSummary], _messages: Messages
