@@ -9,7 +9,7 @@ from typing import Any, Final
 from raftq.accounting.books import EXPIRED_ALREADY, Account, Broker, Order, PartitionBooks
 from raftq.accounting.range_map import RangeMap
 from raftq.accounting.step import BALANCE, RULES, Step, Violation
-from raftq.endings import SETTLED_BEFORE
+from raftq.endings import LOST, SETTLED_BEFORE
 from raftq.errors import Busy, RaftqError
 from raftq.queue.commands import layout, sweep
 from raftq.queue.commands.core import EARLIEST, LATEST
@@ -38,7 +38,7 @@ def _configure(step: Step, books: PartitionBooks, broker: Broker) -> None:
         live = books.live()
         books.facts.dues = RangeMap()
         # A message that has expired in flight or as a dead letter may end in this very command.
-        expired = [run for run in books.facts.expiries if run[2] == EXPIRED_ALREADY]
+        expired = [run for run in books.facts.expiries if run[2] <= step.now]
         books.facts.expiries = RangeMap(expired)
         broker.add_facts(books, live)
         for start, stop, expiry in books.facts.expiries:
@@ -104,7 +104,7 @@ def _sweep(step: Step, books: PartitionBooks, broker: Broker) -> None:
     command = step.command
     account = books.accounts.get(command.subscription)
     if account is not None and command.phase in sweep.STARTS:
-        order = Order(command.action, books.next_offset, command.reason, command.ranges)
+        order = Order(command.action, books.next_offset, command.reason, union(command.ranges))
         account.orders.setdefault(command.request, order)
         if command.action == sweep.PURGE:
             _purge(step, books, broker)
@@ -147,8 +147,10 @@ def _raise_floor(_: Step, books: PartitionBooks, bound: Any, _broker: Broker) ->
         books.floor = max(books.floor, min(bound.offset, books.next_offset))
 
 
-def _give_up(_: Step, books: PartitionBooks, lost: Any, _broker: Broker) -> None:
+def _give_up(step: Step, books: PartitionBooks, lost: Any, _broker: Broker) -> None:
     """A lost message that is in flight ends like one that has expired there."""
+    for account in books.accounts.values():
+        step.permitted.setdefault((account, LOST), RangeSet()).include(lost.start, lost.stop)
     for part in union(books.not_live(lost.start, lost.stop)).missing(lost.start, lost.stop):
         books.facts.expiries.put(*part, EXPIRED_ALREADY)
 
@@ -211,7 +213,9 @@ def conclude(step: Step, books: PartitionBooks) -> None:
         and not _is_refused(step)
         and command.subscription in books.accounts
     ):
-        books.accounts[command.subscription].forwarding = union(command.ranges)
+        account = books.accounts[command.subscription]
+        account.forwarding = union(command.ranges)
+        account.shipment = command.shipment
 
 
 def follow_sweeps(step: Step, books: PartitionBooks, account: Account, broker: Broker) -> bool:

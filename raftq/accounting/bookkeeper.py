@@ -100,6 +100,8 @@ class Bookkeeper:
         for audit, books, account, ranges, text in step.duties:
             for part in (part for each in ranges for part in account.waiting.covered(*each)):
                 step.report(audit, books, account, *part, text)
+        if step.nacked:
+            deliveries.check_successors(step)
         self._conclude(step, addressed, broker)
 
     def close(self, broker: Broker | None, now: int) -> tuple[list[Stretch], list[Violation]]:
@@ -138,10 +140,10 @@ class Bookkeeper:
         elif step.kind == layout.DELIVER:
             for result in step.reply.results:
                 for each in result.deliveries:
-                    step.deadlines[each.delivery] = each.deadline
+                    step.note_deadline(each.delivery, each.deadline)
         elif step.kind == layout.LEASE:
             for lease in step.reply.leases:
-                step.deadlines[lease.delivery] = lease.deadline
+                step.note_deadline(lease.delivery, lease.deadline)
 
     def _enter(self, step: Step, broker: Broker) -> PartitionBooks | None:
         """Enter a decoded command. Returns the books of the partition that it addresses, if it is one."""
@@ -194,10 +196,8 @@ class Bookkeeper:
             text = f"entry {step.index}: it was deleted, but no command asks for that"
             step.violations.append(Violation(BALANCE, *books.key, account.name, None, text))
         self.history.extend([_deleted(books, account, reason)])
-        del books.accounts[account.name]
+        books.remove(account)
         self._sweeping.pop(account, None)
-        for start, stop in account.live():
-            books.forget(start, stop)
 
     # --- After the changes --------------------------------------------------------------------
 

@@ -16,6 +16,7 @@ from raftq.accounting.key_order import KeyQueues
 from raftq.accounting.limits import InFlightLimits
 from raftq.accounting.range_map import RangeMap
 from raftq.machine import ClockLead
+from raftq.queue.commands.forward import DeadLetterShipment
 from raftq.queue.config import BY_KEY, QueueConfig
 from raftq.queue.structures.ranges import RangeSet, union
 
@@ -44,12 +45,13 @@ class Death(NamedTuple):
 
 
 class Order(NamedTuple):
-    """An operator's purge or redrive of the offsets below `stop`. An empty `reason` or `ranges` selects all."""
+    """An operator's purge or redrive of the offsets below `stop`."""
 
     action: int
     stop: int
     reason: str = ""
-    ranges: tuple[tuple[int, int], ...] = ()
+    ranges: RangeSet | None = None
+    """These two select dead letters. If empty, they select all."""
 
 
 @dataclass(slots=True, eq=False)
@@ -73,6 +75,8 @@ class Account:
     dead: RangeMap[Death] = field(default_factory=RangeMap)
     forwarding: RangeSet = field(default_factory=RangeSet)
     """The dead letters that the last FORWARD has sent to the dead-letter queue."""
+    shipment: DeadLetterShipment | None = None
+    """Where it has sent them, and with which sequence number."""
     orders: dict[int, Order] = field(default_factory=dict)
     """The purges and redrives that are running in steps, by request."""
     unjoined: RangeSet | None = None
@@ -141,6 +145,8 @@ class PartitionBooks:
     facts: MessageFacts = field(default_factory=MessageFacts)
     dedup: DedupWindow = field(default_factory=DedupWindow)
     limits: InFlightLimits = field(init=False)
+    _backlog: RangeSet | None = None
+    """The messages that wait in any subscription. It is kept only once `backlog` has been asked."""
 
     def __post_init__(self) -> None:
         self.configure(self.version, self.config)
@@ -170,18 +176,37 @@ class PartitionBooks:
 
     def enqueue(self, account: Account, start: int, stop: int) -> None:
         """Make messages wait that are new to the subscription, or were dead."""
-        account.waiting.add(start, stop)
+        account.waiting.include(start, stop)
+        if self._backlog is not None:
+            self._backlog.include(start, stop)
         for key, offset in self.keyed(start, stop):
             account.by_key.enqueue(key, offset)
 
     def dequeue(self, account: Account, start: int, stop: int) -> None:
         """End the wait of messages. Call `forget` afterwards, unless they are dead."""
         account.waiting.remove(start, stop)
+        if self._backlog is not None:
+            self._backlog.take(start, stop)
+            for other in self.accounts.values():
+                for part in other.waiting.covered(start, stop):
+                    self._backlog.include(*part)
         for by_offset in account.held, account.failures, account.retries:
             if by_offset.count:
                 by_offset.take(start, stop)
         for key, offset in self.keyed(start, stop):
             account.by_key.remove(key, offset)
+
+    def backlog(self) -> int:
+        """The number of messages that count against `max_messages`."""
+        if self._backlog is None:
+            self._backlog = union(part for each in self.accounts.values() for part in each.waiting)
+        return self._backlog.count()
+
+    def remove(self, account: Account) -> None:
+        del self.accounts[account.name]
+        self._backlog = None
+        for start, stop in account.live():
+            self.forget(start, stop)
 
     def forget(self, start: int, stop: int) -> None:
         """Drop the facts of those of the messages that no subscription has."""

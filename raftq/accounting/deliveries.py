@@ -8,6 +8,7 @@ Rules:
 4. A failure is a nack that counts, a timeout, or a disconnect without a goodbye. At the delivery limit, the same
    command dead-letters the message. After an SQS lease, the next receive does that in place of a delivery.
 5. A retry waits for the nack's delay, or else for the queue's backoff.
+6. With order by key, a nack also returns the later messages of the key in its delivery, or they would overtake.
 """
 
 from typing import Final
@@ -124,6 +125,9 @@ def end_attempt(step: Step, books: PartitionBooks, account: Account, change: Mes
             step.report(RULES, books, account, start, stop, text)
         for key, offset in books.keyed(start, stop):
             account.by_key.enqueue(key, offset)
+            if nack is not None and not nack.reject and books.config.ordering == BY_KEY:
+                place = (books, account, hold.delivery, key)
+                step.nacked[place] = min(step.nacked.get(place, offset), offset)
         for low, high, earlier in account.failures.pieces(start, stop, 0):
             failures = earlier + is_failure
             if is_failure:
@@ -147,6 +151,16 @@ def end_attempt(step: Step, books: PartitionBooks, account: Account, change: Mes
                 shortest, longest = backoff_bounds(books.config, failures)
                 wait = min(max((change.due or 0) - step.now, shortest), longest)
                 account.retries.put(low, high, step.now + wait)
+
+
+def check_successors(step: Step) -> None:
+    """Check rule 6 after a nack."""
+    for (books, account, delivery, key), nacked in step.nacked.items():
+        for offset in account.by_key.holders.get(key, ()):
+            holds = account.held.within(offset, offset + 1) if offset > nacked else ()
+            if any(hold.delivery == delivery for _, _, hold in holds):
+                text = f"stayed in flight, although offset {nacked} of their key was nacked"
+                step.report(RULES, books, account, offset, offset + 1, text)
 
 
 def _is_failure(step: Step, books: PartitionBooks, account: Account, change: MessageChange) -> bool:

@@ -35,19 +35,19 @@ def publish(step: Step, books: PartitionBooks, batch: StoredBatch, level: int) -
     repeated: Mapping[int, int] = {}
     if batch.header.flags & DEDUP:
         repeated = books.dedup.publish(batch, base, window=config.dedup_window_us, level=level)
-    positions_by_headers: dict[bytes, list[int]] | None = None
+    has_filters = any(account.filter for account in books.accounts.values())
+    by_headers = _positions_by_headers(batch) if has_filters else {}
+    groups = [(_decoded(encoded), positions) for encoded, positions in by_headers.items()]
     for account in books.accounts.values():
         if repeated:
             _must_end(step, books, account, REPEATED, _offsets(base, repeated))
         if late:
             _must_end(step, books, account, LATE, _offsets(base, late))
         if account.filter:
-            if positions_by_headers is None:
-                positions_by_headers = _positions_by_headers(batch)
             unwanted = [
                 position
-                for encoded, positions in positions_by_headers.items()
-                if not wants(account.filter, _decoded(encoded))
+                for headers, positions in groups
+                if not wants(account.filter, headers)
                 for position in positions
             ]
             if unwanted:

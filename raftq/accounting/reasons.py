@@ -21,6 +21,7 @@ from raftq.accounting.limits import is_exhausted, share
 from raftq.accounting.step import BALANCE, Duty, Step
 from raftq.queue.commands import layout, leases, sweep
 from raftq.queue.commands.core import Purge, PurgeDead, Redrive
+from raftq.queue.commands.forward import Forward
 from raftq.queue.commands.offsets import Cancel
 from raftq.queue.config import DEAD_LETTER, DISCARD, DROP_OLDEST
 from raftq.queue.journal import MessageChange
@@ -46,7 +47,7 @@ class _Claim(NamedTuple):
     def all_if(self, is_valid: bool) -> _Ranges:
         return [self.bounds] if is_valid else []
 
-    def is_addressed_by(self, kind: type[Cancel | Purge | PurgeDead | Redrive]) -> bool:
+    def is_addressed_by(self, kind: type[Cancel | Forward | Purge | PurgeDead | Redrive]) -> bool:
         """Whether the command is of this kind, and names the partition and the subscription."""
         command = self.step.command
         if not isinstance(command, kind) or (command.queue, command.partition) != self.books.key:
@@ -78,7 +79,7 @@ class _Claim(NamedTuple):
         if books.key not in self.step.excess:
             _, number = books.key
             limit = share(config.max_messages, config.partitions, number)
-            self.step.excess[books.key] = (_counted(books) - limit, RangeSet())
+            self.step.excess[books.key] = (books.backlog() - limit, RangeSet())
         excess, evicted = self.step.excess[books.key]
         evicted.include(*self.bounds)
         return self.all_if(evicted.count() <= excess)
@@ -105,7 +106,7 @@ class _Claim(NamedTuple):
     def redriven(self) -> _Ranges:
         command = self.step.command
         if self.is_addressed_by(Redrive) and not command.dry_run:
-            order = Order(sweep.REDRIVE, self.books.next_offset, command.reason, command.ranges)
+            order = Order(sweep.REDRIVE, self.books.next_offset, command.reason, self.step.ranges())
             return self._selected([order])
         return self._selected(self._orders(sweep.REDRIVE))
 
@@ -116,20 +117,20 @@ class _Claim(NamedTuple):
         return self._selected([Order(sweep.REDRIVE, self.change.stop, endings.DELIVERY_LIMIT)])
 
     def forwarded(self) -> _Ranges:
-        is_forward = self.step.kind == layout.FORWARD
-        return self.account.forwarding.covered(*self.bounds) if is_forward else []
+        """The dead letters of the last shipment, if a FORWARD shows that their producer has passed its number."""
+        sent = self.account.shipment
+        if sent is None or not self.is_addressed_by(Forward):
+            return []
+        following = self.step.command.shipment
+        is_same_target = (following.queue, following.partition) == (sent.queue, sent.partition)
+        has_arrived = is_same_target and following.sequence > sent.sequence
+        return self.account.forwarding.covered(*self.bounds) if has_arrived else []
 
     def trimmed(self) -> _Ranges:
         return [(0, self.books.floor)]
 
     def removed(self) -> _Ranges:
         return self.books.facts.removed.covered(*self.bounds)
-
-    def lost(self) -> _Ranges:
-        rows = self.step.command.ranges if self.step.kind == layout.DISCARD_LOST else ()
-        return [
-            (row.start, row.stop) for row in rows if (row.queue, row.partition) == self.books.key
-        ]
 
     def queue_deleted(self) -> _Ranges:
         return self.all_if(self.books.is_sealed)
@@ -145,17 +146,11 @@ class _Claim(NamedTuple):
         for order in orders:
             for start, stop, death in self.account.dead.within(*self.bounds):
                 if order.reason in {"", death.reason}:
-                    for low, high in order.ranges or [(0, order.stop)]:
-                        if low < stop and start < high:
-                            yield max(start, low), min(stop, high)
-
-
-def _counted(books: PartitionBooks) -> int:
-    """The messages that count against `max_messages`: those that wait in any subscription."""
-    first, *others = books.accounts.values()
-    if not others:
-        return first.waiting.count()
-    return union(part for each in (first, *others) for part in each.waiting).count()
+                    end = min(stop, order.stop)
+                    if start < end:
+                        yield from (
+                            order.ranges.covered(start, end) if order.ranges else [(start, end)]
+                        )
 
 
 class _Rule(NamedTuple):
@@ -180,11 +175,11 @@ _RULES: Final = {
     (_DISCARDED, endings.CANCELLED): _Rule(_Claim.cancelled, _NO_COMMAND),
     (_DISCARDED, endings.PURGED): _Rule(_Claim.purged, _NO_COMMAND),
     (_DISCARDED, endings.PURGED_DEAD): _Rule(_Claim.purged_dead, _NO_COMMAND),
-    (_DISCARDED, endings.FORWARDED): _Rule(_Claim.forwarded, _NO_COMMAND),
+    (_DISCARDED, endings.FORWARDED): _Rule(_Claim.forwarded, "no command confirms their arrival"),
     (_DISCARDED, endings.RETENTION): _Rule(_Claim.trimmed, _NO_COMMAND),
     (_DISCARDED, endings.SUPERSEDED): _Rule(_Claim.removed, _NO_COMMAND),
     (_DISCARDED, endings.KEY_DELETED): _Rule(_Claim.removed, _NO_COMMAND),
-    (_DISCARDED, endings.LOST): _Rule(_Claim.lost, _NO_COMMAND),
+    (_DISCARDED, endings.LOST): _Rule(_Claim.permitted, _NO_COMMAND),
     (_DISCARDED, endings.UNSUBSCRIBED): _Rule(_Claim.unsubscribed, _NO_COMMAND),
     (_DISCARDED, endings.SUBSCRIPTION_EXPIRED): _Rule(_Claim.unsubscribed, _NO_COMMAND),
 }  # fmt: skip

@@ -49,10 +49,12 @@ class Step:
     violations: list[Violation]
     duties: list[Duty] = field(default_factory=list)
     permitted: dict[tuple[Account, str], RangeSet] = field(default_factory=dict)
-    """The messages that a new batch or a rejection ends, by subscription and reason."""
+    """The messages that a new batch, a rejection or a loss ends, by subscription and reason."""
     deadlines: dict[int, int] = field(default_factory=dict)
     """The deadlines that the consumers were told, by delivery."""
     first_lease: int = 0
+    nacked: dict[tuple[PartitionBooks, Account, int, int], int] = field(default_factory=dict)
+    """With order by key, the lowest offset that a nack has returned, by subscription, delivery and key."""
     excess: dict[PartitionKey, tuple[int, RangeSet]] = field(default_factory=dict)
     """For a full partition, how many messages were too many, and which it has evicted."""
     _named: dict[tuple[Any, ...], RangeSet] | None = None
@@ -64,6 +66,10 @@ class Step:
     ) -> None:
         detail = f"entry {self.index}: {stop - start} messages {text}"
         self.violations.append(Violation(audit, *books.key, account.name, start, detail))
+
+    def note_deadline(self, delivery: int, deadline: int) -> None:
+        # A retry may repeat a moved delivery, whose number is another group's and may equal a new one.
+        self.deadlines[delivery] = min(self.deadlines.get(delivery, deadline), deadline)
 
     def not_named(self, change: MessageChange) -> list[tuple[int, int]]:
         """The parts of a change that no item of this ack, commit or nack names with its delivery."""
@@ -81,7 +87,7 @@ class Step:
         return list(self._named.get(delivery, RangeSet()).missing(change.start, change.stop))
 
     def ranges(self) -> RangeSet:
-        """The offsets that a cancel or a wake names."""
+        """The offsets that a cancel, a redrive or a wake names."""
         if self._ranges is None:
             self._ranges = union(self.command.ranges)
         return self._ranges

@@ -109,7 +109,8 @@ class MachineBroker:
             for part in partition.bounds.removed.covered(start, stop):
                 facts.removed.include(*part)
             if keys is not None:
-                facts.keys.update(enumerate(keys.values(start, stop), start))
+                for offset, key_hash in enumerate(keys.values(start, stop), start):
+                    facts.keys.setdefault(offset, key_hash)
 
     def retained(self, key: PartitionKey, start: int, stop: int) -> Iterable[tuple[int, int]]:
         bounds = self._partition(key).bounds
@@ -129,7 +130,8 @@ class MachineBroker:
 
     def running(self, key: PartitionKey, name: str) -> Collection[int]:
         subscription = self._subscription(key, name)
-        return {} if subscription is None else _orders(subscription)
+        running = () if subscription is None else subscription.sweeps
+        return {each.request for each in running if each.stage != sweeps.DONE}
 
     def queued(self, key: PartitionKey, name: str) -> int:
         subscription = self._subscription(key, name)
@@ -164,6 +166,7 @@ def _account(subscription: Subscription, end: int) -> Account:
         is_leaving=subscription.is_running(sweeps.REMOVE),
         waiting=union(subscription.finished.missing(subscription.start, end)),
         forwarding=union(subscription.dead.forwarding),
+        shipment=subscription.dead.shipment,
         orders=_orders(subscription),
     )
     account.set_filter(subscription.filter)
@@ -191,6 +194,6 @@ def _orders(subscription: Subscription) -> dict[int, Order]:
     for each in subscription.sweeps:
         if each.action < sweeps.REMOVE and each.stage != sweeps.DONE:
             edges = array("Q", each.ranges)
-            ranges = tuple(zip(edges[::2], edges[1::2], strict=True))
+            ranges = union(zip(edges[::2], edges[1::2], strict=True))
             orders[each.request] = Order(each.action, each.stop, each.reason, ranges)
     return orders

@@ -185,29 +185,32 @@ def changes(machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[
             # A TICK, the command that fires timers, ends a delivery only because time has run out, even if the
             # journal calls that an interruption.
             timed_out = kind == layout.TICK and change.kind == "interrupted"
-            # This runs for every event of an audit, so it uses positions and calls no helper. The
-            # journal has 0 or "" in a field that does not apply, where an event has None.
-            event = LogEvent(
-                "expired" if timed_out else RENAMED.get(change.kind, change.kind),
-                change.queue,
-                change.partition,
-                change.start,
-                change.stop - change.start,
-                meta.index,
-                meta.log_time,
-                change.subscription or None,
-                change.reason or None,
-                change.delivery or None,
-                change.session or None,
-                change.delivery_count or None,
-                transaction=transaction.start if meta.position in transaction else None,
-                due_at=change.due,
-                move=change.move,
-            )
-            if event.event in KINDS:
-                yield from publish_times.attach(event)
-            else:
-                yield event
+            name = "expired" if timed_out else RENAMED.get(change.kind, change.kind)
+            in_transaction = transaction.start if meta.position in transaction else None
+            runs = [(change.start, change.stop, 0)]
+            if name in KINDS:
+                runs = publish_times.runs(change, meta.log_time)
+            for start, stop, published_at in runs:
+                # This runs for every event of an audit, so it uses positions and calls no helper. The
+                # journal has 0 or "" in a field that does not apply, where an event has None.
+                yield LogEvent(
+                    name,
+                    change.queue,
+                    change.partition,
+                    start,
+                    stop - start,
+                    meta.index,
+                    meta.log_time,
+                    change.subscription or None,
+                    change.reason or None,
+                    change.delivery or None,
+                    change.session or None,
+                    change.delivery_count or None,
+                    published_at or None,
+                    in_transaction,
+                    change.due,
+                    change.move,
+                )
 
 
 def arrival(partition: PartitionState, step: AppliedCommand) -> Iterator[LogEvent]:
@@ -321,19 +324,19 @@ class _PublishTimes:
                 published_at=stamp.appended_at,
             )
 
-    def attach(self, event: LogEvent) -> Iterator[LogEvent]:
-        """The event with `published_at`, split where its messages were published at different times."""
-        timeline = self._timelines[event.queue, event.partition]
-        if event.event == "published":
-            timeline.note(event.offset, event.log_time)
+    def runs(self, change: MessageChange, log_time: int) -> list[tuple[int, int, int]]:
+        """The change's ranges of messages that were published together, each with that time or 0."""
+        timeline = self._timelines[change.queue, change.partition]
+        if change.kind == "published":
+            timeline.note(change.start, log_time)
         offsets = timeline.offsets
-        start = event.offset
-        end = event.stop
+        start = change.start
+        end = change.stop
         next_row = bisect_right(offsets, start)
+        runs = []
         while start < end:
             stop = min(offsets[next_row], end) if next_row < len(offsets) else end
-            log_time = timeline.times[next_row - 1]
-            published_at = None if log_time == 0 else log_time
-            yield event._replace(offset=start, count=stop - start, published_at=published_at)
+            runs.append((start, stop, timeline.times[next_row - 1]))
             start = stop
             next_row += 1
+        return runs

@@ -16,9 +16,12 @@ from raftq.machine import Applied
 from raftq.queue import commands
 from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.activate import encode_activate_level
+from raftq.queue.commands.forward import DeadLetterShipment, encode_forward
 from raftq.queue.commands.offsets import encode_cancel
+from raftq.queue.config import QueueConfig
 from raftq.queue.consuming import requeueing
 from raftq.queue.ordering.outstanding_keys import OutstandingKeys
+from raftq.queue.ordering.per_key import PerKeyQueue
 from raftq.queue.producing import delivery_options
 from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.state.partition import Partition
@@ -100,6 +103,34 @@ def keyed():
     return world
 
 
+def nacked():
+    world = world_with(ordering="key")
+    world.publish(2, keys=[b"one account"] * 2)
+    client = Client(world)
+    client.nack(client.take(2), (0, 1))
+    return world
+
+
+def full():
+    world = world_with(max_messages=3, overflow="drop_oldest")
+    world.subscribe("billing")
+    for _ in range(3):
+        world.publish(2)
+    return world
+
+
+def forwarding():
+    world = world_with(dead_letter_queue="failed")
+    world.publish(1)
+    client = Client(world)
+    client.nack(client.take(), reject=True)
+    for sequence in 5, 5, 6:  # The first attempt does not arrive.
+        world.apply(
+            encode_forward(QUEUE, 0, "default", DeadLetterShipment(2, 0, sequence), [(0, 1)])
+        )
+    return world
+
+
 def limited():
     world = world_with(max_in_flight=2)
     world.publish(5)
@@ -167,6 +198,14 @@ BUGS = {
     "before they were due": (shop, delivery_options, "_dues", lambda *_: []),
     "microseconds before they were due": (expiring, requeueing, "_backoff", lambda *_: SECOND),
     "another delivery had offset 0": (keyed, OutstandingKeys, "has", lambda *_: False),
+    "stayed in flight": (nacked, PerKeyQueue, "successors", lambda *_: []),
+    "do not call for that": (full, QueueConfig, "messages_share", lambda *_: 2),
+    "confirms their arrival": (
+        forwarding,
+        DeadLetterShipment,
+        "has_arrived_before",
+        lambda *_: True,
+    ),
     "the partition's limit is 2": (limited, Throttle, "room", lambda *_: 5),
 }
 

@@ -237,6 +237,10 @@ class EventSummary:
                 elif event.subscription is not None:
                     self._apply(_SubscriptionKey.of(event), event)
 
+    @property
+    def _has_unknown_past(self) -> bool:
+        return self.after > 0 and not self.knows_past
+
     def _model(self, key: _SubscriptionKey) -> _SubscriptionModel:
         if key not in self.subscriptions:
             self.subscriptions[key] = _SubscriptionModel()
@@ -285,6 +289,8 @@ class EventSummary:
         delivered = [(event.offset, event.stop)]
         for conflict in model.conflicts(free=delivered, unfinished=delivered):
             self.report_event("deliveries", event, conflict.start, conflict.stop, conflict.text)
+        if not self._has_unknown_past:
+            return
         for start, stop in model.freed.missing(event.offset, event.stop):
             model.assumed_free.include(start, stop)
         for start, stop in model.redriven.missing(event.offset, event.stop):
@@ -292,8 +298,7 @@ class EventSummary:
 
     def _settle(self, key: _SubscriptionKey, model: _SubscriptionModel, event: LogEvent) -> None:
         for start, stop in model.settle(event.delivery, event.offset, event.stop):
-            has_unknown_past = self.after > 0 and not self.knows_past and not self.was_reset(key)
-            if has_unknown_past:
+            if self._has_unknown_past and not self.was_reset(key):
                 model.assumed_held.append(event._replace(offset=start, count=stop - start))
                 model.freed.include(start, stop)
             else:
