@@ -29,16 +29,17 @@ class Crashed(BaseException):
 class Site:
     """The queue `healthy` goes on undisturbed. `runs` counts the starts of each task's handler."""
 
-    def __init__(self, world):
+    def __init__(self, world, *, has_healthy_queue=True):
         self.world = world
         self.runs = Counter()
         self.draw = random.Random(1)
         self._numbers = count()
         self._tasks = []
         self._began = world.loop.time()
-        self.queue("healthy")
-        self.traffic("healthy", "ping", rate=0.3)
-        self.worker("healthy")
+        if has_healthy_queue:
+            self.queue("healthy")
+            self.traffic("healthy", "ping", rate=0.3)
+            self.worker("healthy")
 
     @property
     def now(self):
@@ -155,10 +156,10 @@ def body_of(task):
     return json.dumps({"task": task, "args": [], "kwargs": {}}).encode()
 
 
-def played(play, directory, *, groups=1, until=SECONDS + 20, slo=SLO):
+def played(play, directory, *, groups=1, until=SECONDS + 20, slo=SLO, has_healthy_queue=True):
     """Calls `play(site)`, lets the rest of the time pass, and returns the site and the report."""
     with World("n1", groups=groups) as world:
-        site = Site(world)
+        site = Site(world, has_healthy_queue=has_healthy_queue)
         play(site)
         site.run_until(until)
         disk = world.machines["n1"].disk

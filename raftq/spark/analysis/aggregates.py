@@ -67,7 +67,8 @@ class Silence(NamedTuple):
     """A time without events in a Raft group of a queue. A send waited through it, or a new leader ended it."""
 
     stretch: Stretch
-    has_blocked_send: bool
+    blocked_seconds: float
+    """A send waited through this much of its end."""
     has_election: bool
 
 
@@ -461,7 +462,7 @@ class Details:
     close_ups: Sequence[CloseUp] = ()
     """One for each range of time in `findings.examined_times`."""
     silences: Sequence[Silence] = ()
-    """Those with a blocked send come first, and then the longest."""
+    """Those that blocked a send for longest come first, and then the longest."""
 
 
 class SubscriptionAggregates(NamedTuple):

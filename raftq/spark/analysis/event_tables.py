@@ -77,7 +77,7 @@ LIMITS: Final = "limits"
 LEADERLESS: Final = "leaderless"
 """The group's log is silent from `log_time` until a new leader's first entry, at `due_at`."""
 BLOCKED: Final = "blocked"
-"""A send to the queue waited from `log_time` to `due_at`, while nothing happened in the group."""
+"""The group had no event from `log_time` to `due_at`. A send waited through the last `reason` microseconds."""
 NOTES: Final = frozenset((LOG, CONSUMED, PAUSED, RESUMED, LIMITS, LEADERLESS, BLOCKED))
 """The *notes*: kinds of event that only these tables have. They concern a queue or a group, and no message."""
 
@@ -373,9 +373,11 @@ class _EventRecorder:
         headers = BatchArrays(self._batches).headers[places]
         stored_at = np.array(self._sends)[places, -1]
         event_times = np.fromiter((change[-1] for change in self._changes), np.int64)
-        for queue, start, stop in blocked_sends(headers, stored_at, event_times):
+        for queue, start, stop, waited in blocked_sends(headers, stored_at, event_times):
             index = int(indexes[np.searchsorted(stored_at, stop)])
-            self._add(MessageChange(BLOCKED, queue, 0, "", 0, 0, due=stop), index, start)
+            self._add(
+                MessageChange(BLOCKED, queue, 0, "", 0, 0, str(waited), due=stop), index, start
+            )
 
     def take(self) -> EventTables:
         """The rows since the last call. Raises: Corrupted."""

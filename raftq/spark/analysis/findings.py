@@ -32,7 +32,7 @@ from raftq.spark.analysis.causes.failures import failures_in
 from raftq.spark.analysis.causes.kinds import Cause
 from raftq.spark.analysis.episodes import Episode, episodes_of, narrowed, needs_no_consumer
 from raftq.spark.analysis.facts import Change, Facts, facts_of_span, facts_of_steps
-from raftq.spark.analysis.outages import interrupts_traffic, silences_of
+from raftq.spark.analysis.outages import outage_in, silences_of
 from raftq.spark.analysis.phases import pick, steps_of, with_baseline
 from raftq.spark.analysis.problems import (
     ATTEMPTS_MIN,
@@ -116,14 +116,18 @@ def verdict_on(
 ) -> SubscriptionVerdict:
     slo_seconds = circumstances.slo_seconds
     close_ups = {}
-    silences = [each for each in circumstances.silences if each.stretch.seconds > slo_seconds]
+    silences = circumstances.silences
     if details is not None:
         times = examined_times(totals, details, slo_seconds)
         close_ups = dict(zip(times, details.close_ups, strict=False))
         silences = silences_of(totals, details, slo_seconds)
-    outages = [each for each in silences if _is_outage(each, close_ups, slo_seconds)]
+    outages = {
+        outage: close_ups.get(each.stretch)
+        for each in silences
+        if (outage := outage_in(each, close_ups.get(each.stretch), slo_seconds))
+    }
     troubles = [*circumstances.pauses, *(each.stretch for each in outages)]
-    circumstances = circumstances._replace(silences=outages, troubles=troubles)
+    circumstances = circumstances._replace(silences=list(outages), troubles=troubles)
     if needs_no_consumer(totals):
         verdict = SubscriptionVerdict(note=_LOG_NOTE)
     elif holds_flows(totals.name):  # Its messages are multi-step workflows.
@@ -145,17 +149,10 @@ def verdict_on(
                 problems[place] = replace(
                     problem, facts=replace(problem.facts, breakdown=breakdown)
                 )
-    for outage in outages:
+    for outage, own in outages.items():
         if not any(map(outage.stretch.touches, told)):
-            problems.append(_outage(outage, totals, close_ups.get(outage.stretch), circumstances))
+            problems.append(_outage(outage, totals, own, circumstances))
     return verdict._replace(problems=problems)
-
-
-def _is_outage(silence: Silence, close_ups: Mapping[Stretch, CloseUp], slo_seconds: float) -> bool:
-    close_up = close_ups.get(silence.stretch)
-    return silence.has_blocked_send or (
-        close_up is not None and interrupts_traffic(silence.stretch, close_up.timeline, slo_seconds)
-    )
 
 
 def _detailed_verdict(

@@ -233,10 +233,13 @@ def _joined(unordered: Sequence[Problem]) -> Problem:
     peers = [part for part in comparable if _kind(part) == _kind(lead)]
     count = sum(part.count for part in parts if part.kind == lead.kind)
     extent = hull(map(_extent, comparable))
+    starved = [part for part in parts if _is_starved(part, lead)]
+    busy = sorted({part.label for part in parts if _kind(part) == kinds.CONSUMERS_BUSY})
+    advice = [f"Give {label} workers of its own." for label in busy[:_NAMED_MAX]]
     return replace(
         lead,
         title=_title(peers, count),
-        explanation=" ".join([*_reach(parts, comparable), lead.explanation]),
+        explanation=" ".join([*_reach(parts, comparable), lead.explanation, *advice]),
         count=count,
         facts=reduce(operator.add, (part.facts for part in comparable)),
         harm=sum(part.harm for part in parts),
@@ -247,7 +250,7 @@ def _joined(unordered: Sequence[Problem]) -> Problem:
         stop=None if lead.stop is None else extent.stop,
         extent=extent,
         parts=parts,
-        needs_consumers=lead.needs_consumers and not any(_is_starved(part, lead) for part in parts),
+        needs_consumers=lead.needs_consumers and not starved,
     )
 
 

@@ -5,29 +5,36 @@ message is stored. So a silence is an outage only with one of these proofs:
 
 1. A send began in the silence, and was stored only after it. A batch has the time of its sender's clock.
 2. The silence interrupted steady traffic, and a new leader ended it.
+
+Earlier sends may have timed out without a trace. So an outage lasts for the whole silence if that interrupted
+steady traffic, and otherwise for as long as the send waited.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Final
 
 import numpy as np
 
 from raftq.limits import SECOND
 from raftq.spark.analysis import columns
-from raftq.spark.analysis.aggregates import Bucket, Details, Silence, Stretch, Totals
+from raftq.spark.analysis.aggregates import CloseUp, Details, Silence, Stretch, Totals
 
 SILENCED_MIN: Final = 10
 """If this many messages would normally arrive in some time, chance leaves it silent once in 20,000."""
 _BLOCKED_MICROS_MIN: Final = SECOND
 """A healthy cluster can take a good part of this to store a send."""
+_PROOF_SECONDS_MAX: Final = 5
+"""An ordinary election blocks sends for less. With a shorter SLO, that is enough."""
+_PROVEN_SILENCED_MIN: Final = 4
+"""With a blocked send, this many messages show that the sender was not idle before it."""
 _SILENCES_MAX: Final = 5
 """Each needs a detailed timeline."""
 
 
 def blocked_sends(
     headers: np.ndarray, stored_at: np.ndarray, event_times: np.ndarray
-) -> Iterator[tuple[int, int, int]]:
-    """Yield each queue whose sends waited through a silence, when the first began to, and the silence's end.
+) -> Iterator[tuple[int, int, int, int]]:
+    """Yield each queue whose sends waited through a silence, the silence's start and end, and the longest wait.
 
     `headers` are those of batches in the order of the log. All times are in microseconds.
     """
@@ -40,16 +47,16 @@ def blocked_sends(
     began_at = stored_at - _delays(lags, headers["producer"])
     first = np.searchsorted(stops, began_at + _BLOCKED_MICROS_MIN, side="right")
     counts = np.searchsorted(stops, stored_at, side="right") - first
-    earliest: dict[tuple[int, int], int] = {}
+    longest: dict[tuple[int, ...], int] = {}
     for batch, silence in zip(*columns.expand(first, np.maximum(counts, 0)), strict=True):
-        place = int(headers["queue"][batch]), int(stops[silence])
-        start = int(max(began_at[batch], starts[silence]))
-        earliest[place] = min(start, earliest.get(place, start))
-    yield from ((queue, start, stop) for (queue, stop), start in earliest.items())
+        place = int(headers["queue"][batch]), int(starts[silence]), int(stops[silence])
+        waited = int(stops[silence] - max(began_at[batch], starts[silence]))
+        longest[place] = max(waited, longest.get(place, 0))
+    yield from ((queue, start, stop, waited) for (queue, start, stop), waited in longest.items())
 
 
 def _delays(lags: np.ndarray, producers: np.ndarray) -> np.ndarray:
-    """By how much each lag exceeds both the least earlier and the least later lag of its producer.
+    """By how much each lag exceeds both the previous and the least later lag of its producer.
 
     A sender's clock that is wrong, or is set meanwhile, would otherwise look like an outage.
     """
@@ -57,7 +64,7 @@ def _delays(lags: np.ndarray, producers: np.ndarray) -> np.ndarray:
     order = np.argsort(producers, kind="stable")
     for own in np.split(order, np.flatnonzero(columns.run_starts(producers[order]))[1:]):
         if len(own) > 1:
-            earlier = np.minimum.accumulate(lags[own])[:-1]
+            earlier = lags[own][:-1]
             later = np.minimum.accumulate(lags[own][::-1])[::-1][1:]
             usual = np.maximum(np.append(later[0], earlier), np.append(later, earlier[-1]))
             delays[own] = np.maximum(lags[own] - usual, 0)
@@ -65,21 +72,32 @@ def _delays(lags: np.ndarray, producers: np.ndarray) -> np.ndarray:
 
 
 def silences_of(totals: Totals, details: Details, slo_seconds: float) -> list[Silence]:
-    """The silences that may be outages for a subscription, in the order of `Details.silences`."""
+    """The silences that may be outages for a subscription, and get a detailed timeline."""
     rate = totals.messages / sum(bucket.seconds for bucket in details.timeline)
-    candidates = [
-        each
-        for each in details.silences
-        if each.stretch.seconds > slo_seconds
-        and (each.has_blocked_send or rate * each.stretch.seconds >= SILENCED_MIN)
-    ]
-    return candidates[:_SILENCES_MAX]
+
+    def is_suspect(silence: Silence) -> bool:
+        seconds = silence.stretch.seconds
+        is_long = seconds > slo_seconds and rate * seconds >= SILENCED_MIN
+        return _is_proven(silence, slo_seconds) or (silence.has_election and is_long)
+
+    return list(filter(is_suspect, details.silences))[:_SILENCES_MAX]
 
 
-def interrupts_traffic(silence: Stretch, timeline: Sequence[Bucket], slo_seconds: float) -> bool:
-    """Whether messages arrived steadily until a silence, and again as soon as it was over."""
-    lead = Stretch(silence.start - silence.seconds, silence.start).of(timeline)
-    halves = (lead[: len(lead) // 2], lead[len(lead) // 2 :])
-    is_steady = all(2 * sum(each.arrived for each in half) >= SILENCED_MIN for half in halves)
-    afterwards = Stretch(silence.stop, silence.stop + slo_seconds).of(timeline)
-    return is_steady and any(bucket.arrived for bucket in afterwards)
+def outage_in(silence: Silence, close_up: CloseUp | None, slo_seconds: float) -> Silence | None:
+    """The part of a silence that was an outage, if one was."""
+    stretch = silence.stretch
+    is_proven = _is_proven(silence, slo_seconds)
+    if close_up is not None:
+        lead = Stretch(stretch.start - stretch.seconds, stretch.start).of(close_up.timeline)
+        halves = (lead[: len(lead) // 2], lead[len(lead) // 2 :])
+        steady = 2 * min(sum(bucket.arrived for bucket in half) for half in halves)
+        afterwards = Stretch(stretch.stop, stretch.stop + slo_seconds).of(close_up.timeline)
+        resumes = any(bucket.arrived for bucket in afterwards)
+        if resumes and steady >= (_PROVEN_SILENCED_MIN if is_proven else SILENCED_MIN):
+            return silence
+    blocked = Stretch(stretch.stop - silence.blocked_seconds, stretch.stop)
+    return silence._replace(stretch=blocked) if is_proven else None
+
+
+def _is_proven(silence: Silence, slo_seconds: float) -> bool:
+    return silence.blocked_seconds > min(slo_seconds, _PROOF_SECONDS_MAX)

@@ -228,21 +228,20 @@ def silences_by_queue(
     found = defaultdict(list)
     for mark, stretch in blocked:
         has_election = any(map(stretch.overlap, elections[mark.group]))
-        found[mark.queue].append(Silence(stretch, has_blocked_send=True, has_election=has_election))
+        blocked_seconds = min(
+            stretch.stop - (mark.due_at - int(mark.reason)) / SECOND, stretch.seconds
+        )
+        found[mark.queue].append(Silence(stretch, max(blocked_seconds, 0), has_election))
     for group, queue in served:
         longest = nlargest(_SILENCES_MAX, elections[group], key=attrgetter("seconds"))
-        found[queue] += [
-            Silence(each, has_blocked_send=False, has_election=True) for each in longest
-        ]
+        found[queue] += [Silence(each, blocked_seconds=0, has_election=True) for each in longest]
     return {queue: _distinct(own) for queue, own in found.items()}
 
 
 def _distinct(silences: Iterable[Silence]) -> list[Silence]:
     """Keep one silence for an outage that several groups have had. The proven and long ones come first."""
     kept: list[Silence] = []
-    for each in sorted(
-        silences, key=lambda own: (-own.has_blocked_send, -own.stretch.seconds, own)
-    ):
+    for each in sorted(silences, key=lambda own: (-own.blocked_seconds, -own.stretch.seconds, own)):
         if len(kept) < _SILENCES_MAX and not any(each.stretch.overlap(own.stretch) for own in kept):
             kept.append(each)
     return kept

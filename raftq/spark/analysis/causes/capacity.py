@@ -245,8 +245,7 @@ def busy_elsewhere(evidence: EpisodeEvidence) -> Cause | None:
     name = figures.label(busiest.name, busiest.subscription)
     text = (
         f"The same consumers held {figures.number(during)} messages of {name} on average, against "
-        f"{figures.number(before)} before, and {figures.number(level(own, 'during'))} of this subscription. "
-        "Give it workers of its own."
+        f"{figures.number(before)} before, and {figures.number(level(own, 'during'))} of this subscription."
     )
     return Cause(CONSUMERS_BUSY, f"consumers were busy with {name}", text, may_be_elsewhere=True)
 

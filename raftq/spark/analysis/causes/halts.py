@@ -26,7 +26,7 @@ def outage(evidence: EpisodeEvidence) -> Cause | None:
     """
     circumstances = evidence.circumstances
     silences = {
-        each: Silence(each, has_blocked_send=False, has_election=True)
+        each: Silence(each, blocked_seconds=0, has_election=True)
         for each in circumstances.outages
         if _interrupts(each, evidence)
     }
@@ -36,8 +36,9 @@ def outage(evidence: EpisodeEvidence) -> Cause | None:
 
 
 def outage_cause(silence: Silence) -> Cause:
-    text = f"For {figures.duration(silence.stretch.seconds)}, nothing was stored, delivered or acknowledged"
-    text += ", although a send was waiting." if silence.has_blocked_send else "."
+    text = f"For {figures.duration(silence.stretch.seconds)}, nothing was stored, delivered or acknowledged."
+    if silence.blocked_seconds:
+        text += f" A send waited through the last {figures.duration(silence.blocked_seconds)}."
     if silence.has_election:
         text += " The log goes on under a newly elected leader."
         return Cause(CLUSTER_DOWN, "the cluster was down", text)
