@@ -386,7 +386,9 @@ def _without(stretch: Stretch, reason: str, *, waiting: int, dead: int) -> Stret
 
 def _deleted(books: PartitionBooks, account: Account, reason: str) -> Stretch:
     stretch = _stretch(books, account, "deleted")
-    return _without(stretch, reason, waiting=stretch.waiting, dead=stretch.dead)
+    # A dead letter that is deleted on purpose still counts as one, as after a purge.
+    lost_dead = stretch.dead if reason == UNEXPLAINED else 0
+    return _without(stretch, reason, waiting=stretch.waiting, dead=lost_dead)
 
 
 def _reconciled(

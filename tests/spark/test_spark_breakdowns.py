@@ -71,7 +71,7 @@ def test_failures_on_some_workers_show_with_a_baseline_that_has_none(bad, title)
 def test_the_baseline_of_jobs_that_are_always_late_has_their_arrivals():
     rows = [attempt(time, time, time + 12, session=1) for time in range(0, 1180, 6)]
     rows += [attempt(600, 600 + wait, 612 + wait, session=1) for wait in range(0, 200, 2)]
-    finding = report_of(rows).findings[0]
+    finding = report_of([row | {"message_due_at": row["due_at"]} for row in rows]).findings[0]
     assert finding.causes == ["arrivals_rose"]
     assert 60 * finding.facts.change.before.arrival_rate == pytest.approx(10, abs=1)
 

@@ -8,9 +8,11 @@ findings for an operator. The modules, in the order of the work:
     look_back      finds older parts of an archive with the history of the messages that `interests` chooses
     event_tables   the events and messages that a read gives, from a replay or from `saved_tables`
     pairing_tasks  groups events by message, so that `pairing` can match deliveries with their outcomes
+    balances       adds up what became of the messages
     waits          measures those against the SLO
     queries        reduces them to `aggregates`, with `totals`, `loads`, `neighbors` and `detailed_timelines`
-    findings       reports `episodes` of late messages and `spikes` of failures, with `facts` and `causes`
+    findings       reports `episodes` of late messages, `spikes` of failures and `outages`, with `facts` and `causes`
+    breakdown      a finding's table, which compares the baseline that `phases` chooses with its period
     span_findings  reports what concerns the whole analyzed time, such as dead letters
     incidents      merges the findings of one incident
     report         the result, in which a finding about capacity has a `replay_command`

@@ -420,16 +420,10 @@ def _with_spike(problems: Sequence[Problem], spike: Problem) -> list[Problem]:
     for place, known in enumerate(problems):
         if known.extent is None or not known.extent.touches(spike.extent):
             continue
-        # The facts have the timeouts and lost deliveries, but not the text of an error.
-        if kinds.JOBS_FAILED in spike.causes and not kinds.OF_FAILURE & set(known.causes):
-            when = figures.span(*spike.extent)
-            with_errors = replace(
-                known,
-                explanation=f"{known.explanation} From {when}, {spike.explanation}",
-                harm=known.harm + spike.harm,
-            )
-            return [*problems[:place], with_errors, *problems[place + 1 :]]
-        return list(problems)
+        # Its table has the spike's errors already.
+        is_new = kinds.JOBS_FAILED in spike.causes and not kinds.OF_FAILURE & set(known.causes)
+        merged = replace(known, harm=known.harm + spike.harm * is_new)
+        return [*problems[:place], merged, *problems[place + 1 :]]
     return [*problems, spike]
 
 
