@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import pyarrow as pa
 
 from raftq.limits import MIB
-from raftq.spark import parquet_bytes
 from raftq.spark.routing import route_of, routed
 from raftq.spark.task_errors import task_errors
 
@@ -243,6 +242,8 @@ def _dump(value: Any) -> bytes:
 def _pickle_table(table: pa.Table) -> tuple[Callable[[bytes], pa.Table], tuple[bytes]]:
     """Arrow's own pickle is not compressed, and that of a slice has the whole table."""
     if len(table) > _ARROW_ROWS_MAX:
+        from raftq.spark import parquet_bytes  # noqa: PLC0415 - it loads pandas, which audits spare.
+
         return parquet_bytes.unpack, (parquet_bytes.pack(table),)
     sink = io.BytesIO()
     options = pa.ipc.IpcWriteOptions(compression="zstd", use_threads=False)
