@@ -55,6 +55,9 @@ def test_each_interval_is_read_once(world, store):
     assert before <= set(read)
     assert (second.archive.audited, full.archive.audited) == (1, full.archive.intervals)
     assert [each.checked for each in second.audits] == [each.checked for each in full.audits]
+    assert second.balance == full.balance
+    [jobs] = (each for each in second.balance if each.queue_name == "jobs")
+    assert (jobs.stored, jobs.unchecked, jobs.unexplained) == (35, 0, 0)
     stored = contents(store)
     assert second.proven == [(first.proven[0][0], min(stored.until, stored.written_at))]
     assert "one copy" in second.coverage.notes[0]
@@ -116,6 +119,8 @@ def test_a_gap_splits_the_proven_span(world):
     assert (report.verdict, len(report.proven)) == ("incomplete", 2)
     assert TIMES.search(report.coverage.missing[0])
     assert states(report) == ["audited", "gap", "audited"]
+    [jobs] = (each for each in report.balance if each.queue_name == "jobs")
+    assert (jobs.stored, jobs.unchecked > 0, jobs.unexplained) == (63, True, 0)
     assert re.fullmatch(r"group 1 +=*\.+=+", report.archive.lines()[2])
     assert 'title="gap: ' in render_html(report)
 
@@ -158,6 +163,8 @@ def test_a_message_in_flight_is_followed_through_a_move(monkeypatch):
     assert {"published", "moved", "acknowledged"} <= {each.what for each in events}
     report = audit(store)
     assert (report.verdict, report.messages) == ("passed", 7), report.finding_lines()
+    [jobs] = (each for each in report.balance if each.queue_name == "jobs")
+    assert (jobs.stored, jobs.acknowledged + jobs.waiting) == (7, 7)
     monkeypatch.setattr(
         "raftq.spark.audits.moves._check_state", lambda key, *_: [key.finding(1, "")]
     )

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from raftq.accounting.balance import Balance
 from raftq.past.coverage import Coverage
 from raftq.queue_options import OPTIONS
 from raftq.sim import reexec
@@ -203,6 +204,14 @@ def test_an_audit_that_passes(audited, run, tmp_path):
     assert directories == [tmp_path]
     assert options["ledger"] == tmp_path / "l"
     assert (options["ledger_is_complete"], options["only"]) == (True, ["replicas"])
+
+
+def test_an_audit_opens_with_the_balance(audited, run, tmp_path):
+    _, answers = audited
+    orders = Balance(1, "default", "orders", stored=5, acknowledged=4, waiting=1)
+    answers.append(replace(report(0), balance=(orders,)))
+    row = run("audit", tmp_path).stdout.splitlines()[1]
+    assert row.split() == ["orders", "default", "5", "4", "0", "0", "1"]
 
 
 def test_an_audit_takes_and_names_its_engine(audited, run, tmp_path):

@@ -19,9 +19,11 @@ from raftq.log_replay import Replay
 from raftq.past.events import LogEvent, changes
 from raftq.past.record import BEGINNING, Start
 from raftq.queue import commands
+from raftq.queue.ordering.ready_queue import FifoQueue
 from raftq.raft.entry import Command
 from raftq.spark.audits import cuts, integrity, replays, sequences
 from raftq.spark.audits.activity import HourlyActivity
+from raftq.spark.audits.html_report import render_html
 from raftq.spark.audits.intervals import (
     IntervalSummary,
     LedgerCheck,
@@ -96,6 +98,31 @@ def join(parts, ledger=None):
 
 def failed(audits):
     return {name for name, each in audits.items() if each.violations}
+
+
+def test_the_balance_heads_the_report_and_a_sole_replica_is_replayed_once(tmp_path, monkeypatch):
+    Replica(tmp_path, Jobs(3)).end()
+    monkeypatch.setattr("raftq.spark.audits.machine._replay", None)
+    report = audit_with(None, tmp_path, allow_partial=True)
+    [row] = report.to_map()["balance"]
+    assert report.verdict == "passed"
+    assert (row["stored"], row["acknowledged"], row["waiting"]) == (3 * COUNT, 3 * COUNT, 0)
+    page = render_html(report)
+    assert page.index("<table") == page.index('<table class="balance"')
+
+
+def test_a_saved_interval_that_loses_messages_is_replayed_with_the_earlier_books(monkeypatch):
+    enqueue = FifoQueue.publish
+    monkeypatch.setattr(
+        FifoQueue, "publish", lambda own, start, stop: start or enqueue(own, start, stop)
+    )
+    jobs = Jobs(1)
+    jobs.send()
+    jobs.send()
+    whole = join(jobs.parts())[0]["balance"]
+    assert whole.violations == 1
+    for boundary in range(4, len(jobs.entries)):
+        assert join(jobs.parts(boundary))[0]["balance"].findings == whole.findings
 
 
 def test_a_task_that_fails_halfway_through_a_ledger_changes_no_figure(tmp_path, monkeypatch):
