@@ -232,8 +232,8 @@ def _breakdown_map(breakdown: Breakdown | None) -> dict[str, Any] | None:
         for row in breakdown.rows
     ]
     baseline = None
-    if breakdown.baseline is not None:
-        counts = {name: rows[0]["before"][name] for name in ("attempts", "failed")}
+    if (before := breakdown.rows[0].before) is not None:
+        counts = {"attempts": before.attempts, "failed": before.failed}
         baseline = {**_span_map(breakdown.baseline), "arrived": breakdown.arrived, **counts}
     return {**_span_map(breakdown.period), "baseline": baseline, "rows": rows}
 
