@@ -81,7 +81,10 @@ def failures_in(close_up: CloseUp, steps: Sequence[int], *, normal: Sequence[int
     if usual := round(total(close_up.timeline, normal, "handled")):
         text += f", against {round(usual_share * usual):,} of {usual:,} in the baseline"
     text += f".{commonest_error(close_up, steps)}"
-    title = f"{task or 'jobs'} failed{_on_few_consumers(close_up, steps)}"
+    title = f"{task or 'jobs'} failed"
+    if consumers := _failing_consumers(close_up, steps):
+        title += f" on {consumers}"
+        text += f" Only {consumers} failed often."
     general_title = "jobs failed"
     errors = close_up.errors.items()
     unknown = sum(
@@ -103,8 +106,8 @@ def commonest_error(close_up: CloseUp, steps: Sequence[int]) -> str:
     return f" {counts[error]:,} ended with {figures.quoted(error)}."
 
 
-def _on_few_consumers(close_up: CloseUp, steps: Sequence[int]) -> str:
-    """The end of a title if some sessions had most failures, and the others hardly failed at what they handled."""
+def _failing_consumers(close_up: CloseUp, steps: Sequence[int]) -> str:
+    """How many sessions had most failures, as text, if the others hardly failed at what they handled."""
     shares = [pick(own, steps) for own in close_up.sessions.values()]
     worst = max(map(_raised_share, shares), default=0)
     failing = [own for own in shares if _raised_share(own) > GOOD_PART * worst]
@@ -116,7 +119,7 @@ def _on_few_consumers(close_up: CloseUp, steps: Sequence[int]) -> str:
     expected = others_handled * _raised_share(buckets)
     if expected < 2 * SAMPLE_MIN or others_raised > (1 - MOST) * expected:
         return ""
-    return " on one consumer" if len(failing) == 1 else f" on {len(failing):,} consumers"
+    return "one consumer" if len(failing) == 1 else f"{len(failing):,} consumers"
 
 
 def _raised_share(buckets: Sequence[Bucket]) -> float:
