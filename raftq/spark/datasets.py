@@ -130,7 +130,8 @@ def dataset_of(spark: "SparkSession | None", values: Sequence[Any], *, tasks: in
         "route": [number * tasks // len(values) for number in range(len(values))],
         "value": list(map(_dump, values)),
     }
-    return Dataset(spark.createDataFrame(pa.table(columns, _SCHEMA))).shuffled(tasks)
+    # Spark Connect takes no schema from an empty table.
+    return Dataset(spark.createDataFrame(pa.table(columns, _SCHEMA), _COLUMNS)).shuffled(tasks)
 
 
 def yielded_by(spark: "SparkSession", work: Sequence[Callable[[], Keyed]]) -> Dataset:
