@@ -3,8 +3,10 @@
 from functools import partial
 
 import pytest
-from support.books import audit_simulation
+from support.books import apply_commands, audit_simulation, audited, recorded_states
 
+from raftq.accounting.stretches import History
+from raftq.sim.copy_scenario import run_copies
 from raftq.sim.failover import run_failover
 from raftq.sim.run import simulate
 
@@ -36,3 +38,17 @@ def test_full_runs_with_all_features_are_accounted_for(seed):
 @pytest.mark.parametrize("seed", range(1, 11))
 def test_failovers_are_accounted_for(seed):
     check(partial(run_failover, seed))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(1, 21))
+def test_restores_standbys_and_recoveries_are_accounted_for(seed):
+    with recorded_states() as logs:
+        assert run_copies(seed).is_clean
+    balances = []
+    for start, entries in logs:
+        findings, stretches = audited(entries, 97, start=start, apply=apply_commands)
+        assert findings == []
+        balances += History(stretches).balances({})
+    assert sum(each.stored for each in balances) > 0
+    assert not any(each.unexplained or each.unchecked < 0 for each in balances)

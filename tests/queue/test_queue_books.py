@@ -5,14 +5,12 @@ from itertools import groupby
 import pytest
 from queue_random import KINDS, random_log
 from queue_world import QUEUE, SECOND, Client, World
-from support.books import audited
+from support.books import apply_commands, audited
 
 from raftq.accounting.balance import Balance
 from raftq.accounting.stretches import History
 from raftq.filters import Matcher
 from raftq.limits import FEATURE_LEVEL
-from raftq.log_replay import AppliedCommand
-from raftq.machine import Applied
 from raftq.queue import commands
 from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.activate import encode_activate_level
@@ -30,19 +28,9 @@ from raftq.queue.state.throttle import Throttle
 WHOLE = 10**9
 
 
-def apply(replay, entries):
-    for meta, header, body in (command for entry in entries for command in entry):
-        if body is None:
-            replay.machine.leader_changed(meta, header)
-            yield AppliedCommand(meta, b"", b"", Applied(None))
-        else:
-            yield AppliedCommand(meta, header, body, replay.machine.apply(meta, header, body))
-        replay.index, replay.log_time = meta.index, meta.log_time
-
-
 def audit(world, every=WHOLE, hidden=0):
     entries = [list(entry) for _, entry in groupby(world.log, lambda command: command[0].index)]
-    findings, stretches = audited(entries, every, apply=apply, hidden=hidden)
+    findings, stretches = audited(entries, every, apply=apply_commands, hidden=hidden)
     return findings, History(stretches).balances({})
 
 

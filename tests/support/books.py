@@ -6,7 +6,8 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from raftq.accounting.stretches import History
-from raftq.log_replay import Replay
+from raftq.log_replay import AppliedCommand, Replay
+from raftq.machine import Applied
 from raftq.queue.machine import QueueMachine
 from raftq.sim import run as simulator
 from raftq.sim.deployment.monitor import ReplicaMonitor
@@ -88,3 +89,43 @@ def audit_simulation(simulate, lengths):
     with recorded_logs() as logs, patch.object(simulator, "violations_of", audit_afterwards):
         result = simulate()
     return result, audits or [audit_logs(logs, every) for every in lengths]
+
+
+def apply_commands(replay, entries):
+    """Apply entries that are lists of (meta, header, body). A new leader's is (meta, gap, None)."""
+    for meta, header, body in (command for entry in entries for command in entry):
+        if body is None:
+            replay.machine.leader_changed(meta, header)
+            yield AppliedCommand(meta, b"", b"", Applied(None))
+        else:
+            yield AppliedCommand(meta, header, body, replay.machine.apply(meta, header, body))
+        replay.index, replay.log_time = meta.index, meta.log_time
+
+
+@contextmanager
+def recorded_states() -> Iterator[list]:
+    """Record the start and the entries of every state that a queue state machine has, for `apply_commands`.
+
+    Unlike `recorded_logs`, it sees restored, promoted and recovered clusters, but it has each replica's copy.
+    """
+    logs, entries_by_state = [], {}
+    apply_all, leader_changed = QueueMachine.apply_all, QueueMachine.leader_changed
+
+    def record(machine, meta, entry):
+        if machine._state not in entries_by_state:
+            entries_by_state[machine._state] = []
+            start = (meta.index - 1, meta.log_time, list(machine.snapshot()))
+            logs.append((start, entries_by_state[machine._state]))
+        entries_by_state[machine._state].append(entry)
+
+    def record_commands(machine, meta, commands):
+        numbered = enumerate(commands)
+        record(machine, meta, [(meta._replace(position=n), *command) for n, command in numbered])
+        return apply_all(machine, meta, commands)
+
+    def record_leader(machine, meta, gap):
+        record(machine, meta, [(meta, gap, None)])
+        leader_changed(machine, meta, gap)
+
+    with patch.multiple(QueueMachine, apply_all=record_commands, leader_changed=record_leader):
+        yield logs
