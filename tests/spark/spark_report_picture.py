@@ -15,7 +15,7 @@ from raftq.spark.analysis.html_report import render_html
 
 PICTURE = Path(__file__).parents[2] / "docs" / "images" / "analyze.png"
 WIDTH = 1200
-HEIGHT = 1157
+HEIGHT = 1385
 
 
 def screenshot(page, picture, *, width=WIDTH, height=HEIGHT):
