@@ -1,0 +1,148 @@
+"""Short uses of the public client. Each returns what its consumer sees, and asserts nothing about it.
+
+They run in virtual time, so waiting is free. The cluster is new, and has one node and three groups.
+"""
+
+import asyncio
+
+from support.server_moves import move
+
+QUEUE = "orders"
+SNAPSHOT_ENTRIES = 16
+"""A node that a scenario restarts takes a snapshot after this many entries."""
+
+
+async def take(client, most=100, *, wait=1, **options):
+    return await client.receive(QUEUE, max_messages=most, wait=wait, **options)
+
+
+def bodies(messages):
+    return [each.body.decode() for each in messages]
+
+
+async def drain(client, **options):
+    """Acknowledge everything that can be received now, and return the bodies."""
+    received = []
+    while messages := await take(client, **options):
+        received += bodies(messages)
+        await client.ack(messages)
+    return received
+
+
+async def filter_with_a_leading_wildcard(client):
+    await client.create_queue(QUEUE)
+    await client.subscribe(QUEUE, "billing", filter={"type": "#.paid"})
+    for kind in ("order.paid", "paid", "order.shipped"):
+        await client.send(QUEUE, kind.encode(), headers={"type": kind})
+    await drain(client)
+    return await drain(client, subscription="billing")
+
+
+async def nack_the_neighbour_of_an_expired_message(client):
+    await client.create_queue(QUEUE, on_expiry="discard")
+    await client.send(QUEUE, b"brief", ttl=5)
+    await client.send(QUEUE, b"lasting", ttl=3_600)
+    messages = await take(client)
+    await asyncio.sleep(10)
+    await client.nack(messages)
+    return await drain(client)
+
+
+async def fail_again_after_a_redrive(client):
+    """Count the deliveries before the redrive and after it."""
+    await client.create_queue(QUEUE, delivery_limit=3)
+    await client.send(QUEUE, b"poison")
+    before = await nack_until_dead(client)
+    await client.redrive(QUEUE)
+    return [before, await nack_until_dead(client)]
+
+
+async def nack_until_dead(client):
+    deliveries = 0
+    while messages := await take(client):
+        deliveries += 1
+        await client.nack(messages, reason="the handler failed")
+    return deliveries
+
+
+async def time_out_four_times(client):
+    await client.create_queue(QUEUE, delivery_limit=2, visibility_timeout=2)
+    await client.send(QUEUE, b"hangs")
+    received = []
+    for _ in range(4):
+        received += await take(client, wait=5)
+    return len(received)
+
+
+async def nack_with_a_delay_beyond_the_backoff(client):
+    """Return what arrives in the first half of the delay, and what arrives later."""
+    await client.create_queue(QUEUE, backoff=1)
+    await client.send(QUEUE, b"later")
+    await client.nack(await take(client), delay=20)
+    return [await drain(client, wait=10), await drain(client, wait=15)]
+
+
+async def retry_the_first_of_a_key_in_a_fair_queue(client):
+    await client.create_queue(QUEUE, ordering="key", fair=True)
+    await client.send_many(QUEUE, [b"first", b"second"], keys=b"account")
+    await client.nack(await take(client, 1), delay=5)
+    return await drain(client, wait=10)
+
+
+async def receive_from_the_only_busy_key(client):
+    """Count the messages of one key that a consumer holds at once."""
+    await client.create_queue(QUEUE, max_in_flight_per_key=2)
+    await client.send_many(QUEUE, [b"report"] * 3, keys=b"tenant")
+    messages = await take(client)
+    await client.ack(messages)
+    await drain(client)
+    return len(messages)
+
+
+async def leave_a_retry_in_a_snapshot(client):
+    await client.create_queue(QUEUE)
+    await client.send(QUEUE, b"retried")
+    await client.nack(await take(client), delay=40)
+    for _ in range(SNAPSHOT_ENTRIES):
+        await client.send(QUEUE, b"filler")
+        await client.ack(await take(client))
+
+
+async def wait_for_the_retry(client):
+    await asyncio.sleep(45)
+    await client.send(QUEUE, b"new")
+    return await drain(client)
+
+
+async def redrive_after_a_move(client):
+    await client.create_queue(QUEUE)
+    await client.send_many(QUEUE, [b"rejected", b"waiting"])
+    await client.nack(await take(client, 1), reject=True)
+    await move(client, QUEUE)
+    await client.redrive(QUEUE)
+    return await drain(client)
+
+
+async def ack_out_of_order(client):
+    """Return what comes back when only the middle of a delivery is acknowledged."""
+    await client.create_queue(QUEUE, visibility_timeout=2)
+    await client.send_many(QUEUE, [b"slow", b"done", b"last"])
+    _, done, _ = await take(client)
+    await client.ack(done)
+    return await drain(client, wait=5)
+
+
+async def cancel_too_late(client):
+    await client.create_queue(QUEUE)
+    due = await client.send(QUEUE, b"due", delay=1)
+    scheduled = await client.send(QUEUE, b"scheduled", delay=10)
+    await asyncio.sleep(3)
+    await client.cancel(QUEUE, [due, scheduled])
+    return await drain(client, wait=10)
+
+
+async def overflow_by_exactly_one_message(client):
+    await client.create_queue(QUEUE, max_bytes=3_000, overflow="drop_oldest")
+    for letter in b"abcd":
+        await client.send(QUEUE, bytes([letter]) * 1_000)
+    return [body[0] for body in await drain(client)]
