@@ -41,6 +41,8 @@ AUDITS: Final = {
     "balance": Question("is every message accounted for, with a valid reason?", "messages"),
     "rules": Question("did deliveries keep key order, due times and limits?", "messages"),
 }
+_NEEDED_FOR_PROOF: Final = AUDITS.keys() - {"balance", "rules"}
+"""A script that names all audits of release 0.8.0 must still get its proof."""
 
 _COUNTS: Final = ("published", "delivered", "redelivered", "acked", "dead")
 ACTIVITY_COLUMNS: Final = ("queue", "hour", *_COUNTS, "wait p50 ms", "wait p99 ms")
@@ -149,8 +151,8 @@ class AuditReport:
 
     @property
     def proven(self) -> list[tuple[int, int]]:
-        """The log times in which all groups of a log archive passed every audit; none after a violation."""
-        is_proof = not self.violations and len(self.audits) == len(AUDITS)
+        """The log times in which all groups of a log archive passed the audits; none after a violation."""
+        is_proof = not self.violations and {each.name for each in self.audits} >= _NEEDED_FOR_PROOF
         return self.archive.unbroken() if self.archive and is_proof else []
 
     def proven_lines(self) -> list[str]:

@@ -7,12 +7,12 @@ from raftq.spark.report import AUDITS
 from raftq.spark.tasks import IN_PROCESS, no_progress
 
 
-def planned(store, now=2**62, **options):
+def planned(store, now=2**62, only=AUDITS, **options):
     """The simulated clocks are not the real one."""
     expected = {name: options.pop(name) for name in Expectations._fields if name in options}
     job = ArchiveAudit(
         ArchiveRepository(store),
-        list(AUDITS),
+        list(only),
         expectations=Expectations(**expected),
         now=now,
         **options,

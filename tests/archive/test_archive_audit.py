@@ -63,6 +63,17 @@ def test_each_interval_is_read_once(world, store):
     assert "one copy" in second.coverage.notes[0]
 
 
+def test_naming_the_audits_of_an_earlier_release_still_proves_the_span(store):
+    named = [
+        *("integrity", "offsets", "replicas", "acknowledged", "duplicates", "order"),
+        *("released", "moves", "machine", "deliveries", "settled", "transactions"),
+    ]
+    report = audit(store, only=named)
+    assert (report.verdict, [each.name for each in report.audits]) == ("passed", named)
+    assert report.proven == audit(store).proven != []
+    assert audit(store, only=[*named[1:], "balance", "rules"]).proven == []
+
+
 def test_saved_results_hide_no_removed_or_altered_file(store):
     names = store.files.keys() - {HEAD, NEWEST_PRUNE}
     assert audit(store).verdict == "passed"
