@@ -117,6 +117,9 @@ def _balances(stretches: list[Stretch]) -> Iterator[Balance]:
         if whole.is_continued_by(stretch):
             whole = whole.joined(stretch)
         else:
-            yield whole._replace(close="interrupted").balance()
+            # Unless the log shows its deletion, it has ended out of sight.
+            if whole.close != "deleted":
+                whole = whole._replace(close="interrupted")
+            yield whole.balance()
             whole = stretch
     yield whole.balance()

@@ -57,3 +57,10 @@ def test_history_that_a_restore_has_undone_is_unchecked():
     assert history.balances({}) == (
         Balance(1, "default", stored=7, acknowledged=2, waiting=1, unchecked=4),
     )
+
+
+def test_dead_letters_still_count_after_their_subscription_was_created_anew():
+    deleted = stretch(0, None, 3, 0, "deleted")._replace(dead=2)
+    assert History([deleted, stretch(0, None, 1, 4)]).balances({}) == (
+        Balance(1, "default", stored=10, acknowledged=4, dead=2, waiting=4),
+    )
