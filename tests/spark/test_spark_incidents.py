@@ -152,6 +152,22 @@ def test_workers_that_crash_whatever_they_run_blame_no_job(findings_of):
     assert (finding["causes"][0], finding["task"]) == ("workers_crashed", None)
 
 
+def test_workers_that_crash_once_on_each_job_of_a_task_blame_that_task(findings_of):
+    def play(site):
+        async def crash_once(message):
+            if message.offset not in seen:
+                seen.add(message.offset)
+                await crash(message)
+
+        seen = set()
+        steady(site, delivery_limit=50)
+        site.traffic("jobs", "convert", rate=0.5, start=START, stop=STOP)
+        site.worker("jobs", convert=crash_once)
+
+    [finding] = findings_of(play, has_healthy_queue=False)
+    assert (finding["causes"], finding["task"]) == (["workers_crashed"], "convert")
+
+
 @pytest.mark.parametrize("is_killed", [True, False])
 def test_a_worker_that_hangs_with_its_jobs(findings_of, is_killed):
     def play(site):

@@ -18,6 +18,7 @@ from raftq.spark.analysis.causes.evidence import (
     GOOD_PART,
     HALF,
     IDLE,
+    MOST,
     SAMPLE_MIN,
     Circumstances,
     EpisodeEvidence,
@@ -120,7 +121,33 @@ def crashes_in(
     text = (
         f"Workers vanished at least {deaths:,} times, and {lost:,} deliveries were lost with them."
     )
-    return Cause(WORKERS_CRASHED, "workers kept vanishing", text)
+    task = _task_in_crashes(close_up, steps, [each.tasks for each in crashes])
+    if task is None:
+        return Cause(WORKERS_CRASHED, "workers kept vanishing", text)
+    text += f" Most crashes caught a job of {task}, and few of those jobs got through."
+    return Cause(
+        WORKERS_CRASHED,
+        f"workers kept vanishing with jobs of {task}",
+        text,
+        task=task,
+        general_title="workers kept vanishing",
+    )
+
+
+def _task_in_crashes(
+    close_up: CloseUp, steps: Sequence[int], crashes: Sequence[frozenset[str]]
+) -> str | None:
+    """Find the one task that is to blame for the crashes, if there is one.
+
+    A common task is in most crashes as a bystander, so most of its own deliveries must be lost too.
+    """
+    suspects = []
+    for task, own in close_up.tasks.items():
+        endings = endings_of(pick(own, steps))
+        is_present = sum(task in tasks for tasks in crashes) >= MOST * len(crashes)
+        if is_present and endings.lost >= HALF * endings.ended:
+            suspects.append(task)
+    return suspects[0] if len(suspects) == 1 and len(close_up.tasks) > 1 else None
 
 
 def _timeouts(evidence: EpisodeEvidence) -> Cause | None:
