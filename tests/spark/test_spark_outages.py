@@ -76,6 +76,36 @@ def test_a_restart_that_interrupts_senders_who_give_up_at_once_is_a_finding(tmp_
     assert (finding.kind, finding.causes) == ("outage", ["cluster_down"])
 
 
+@pytest.mark.parametrize(
+    "ages",
+    [
+        pytest.param([[0], [0], [3600], [0], [0]], id="one old message"),
+        pytest.param([[3600], [0], [0], [0], [0]], id="the first"),
+        pytest.param([[0], [0], [0], [35], [0]], id="as old as an earlier silence"),
+        pytest.param([[15, 8, 0]] * 5, id="a poller that forwards what has happened"),
+    ],
+)
+def test_timestamps_that_the_sender_chose_show_no_outage(tmp_path, ages):
+    def play(site):
+        async def send(client, machine):
+            for burst in ages:
+                for age in burst:
+                    sent_at = machine.clock.wall() / SECOND - age
+                    await client.send("events", b"x", timestamp=sent_at)
+                    await client.ack(await client.receive("events"))
+                await asyncio.sleep(20)
+
+        site.queue("events", partitions=1)
+        site.queue("other")
+        site.call("send", "other", b"x", delay=1_000)
+        site.run_until(20)
+        site.spawn(send)
+
+    _, report = played(play, tmp_path, until=140, has_healthy_queue=False)
+    assert report.balance[0].acknowledged == sum(map(len, ages))
+    assert report.findings == []
+
+
 def test_a_sender_that_waits_for_room_shows_no_outage(tmp_path):
     async def fill(client, _machine):
         for _ in range(3):

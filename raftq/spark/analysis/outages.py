@@ -3,7 +3,8 @@
 Both leave a Raft group's log silent, and neither need make a message late, because a wait begins only when its
 message is stored. So a silence is an outage only with one of these proofs:
 
-1. A send began in the silence, and was stored only after it. A batch has the time of its sender's clock.
+1. A send began in the silence, and was stored right after it. A batch has the time of its sender's clock, unless
+   the sender chose a `timestamp`. The log does not say which, so only a sender that is usually punctual counts.
 2. The silence interrupted steady traffic, and a new leader ended it.
 
 Earlier sends may have timed out without a trace. So an outage lasts for the whole silence if that interrupted
@@ -25,6 +26,10 @@ _BLOCKED_MICROS_MIN: Final = SECOND
 """A healthy cluster can take a good part of this to store a send."""
 _PROOF_SECONDS_MAX: Final = 5
 """An ordinary election blocks sends for less. With a shorter SLO, that is enough."""
+_RETRY_MICROS_MAX: Final = 5 * SECOND
+"""A client gets its send stored within this time once the cluster works again."""
+_UNSTEADY_SECONDS: Final = 2
+"""One outage changes a sender's lag twice: at the blocked send, and at the next."""
 _PROVEN_SILENCED_MIN: Final = 4
 """With a blocked send, this many messages show that the sender was not idle before it."""
 _SILENCES_MAX: Final = 5
@@ -44,18 +49,21 @@ def blocked_sends(
     if not len(silences) or np.ptp(lags) <= _BLOCKED_MICROS_MIN:
         return
     starts, stops = times[silences], times[silences + 1]
-    began_at = stored_at - _delays(lags, headers["producer"])
-    first = np.searchsorted(stops, began_at + _BLOCKED_MICROS_MIN, side="right")
-    counts = np.searchsorted(stops, stored_at, side="right") - first
+    began_at = stored_at - _delays(lags, stored_at, headers["producer"])
+    # A send that the cluster passed over while it did other work was not waiting for the cluster.
+    silence = np.searchsorted(starts, began_at + _BLOCKED_MICROS_MIN, side="right") - 1
+    starts, stops = starts[silence], stops[silence]
+    waits = stops - np.maximum(began_at, starts)
+    is_blocked = (silence >= 0) & (waits > _BLOCKED_MICROS_MIN)
+    is_blocked &= (stops <= stored_at) & (stored_at <= stops + _RETRY_MICROS_MAX)
     longest: dict[tuple[int, ...], int] = {}
-    for batch, silence in zip(*columns.expand(first, np.maximum(counts, 0)), strict=True):
-        place = int(headers["queue"][batch]), int(starts[silence]), int(stops[silence])
-        waited = int(stops[silence] - max(began_at[batch], starts[silence]))
-        longest[place] = max(waited, longest.get(place, 0))
+    for batch in np.flatnonzero(is_blocked):
+        place = int(headers["queue"][batch]), int(starts[batch]), int(stops[batch])
+        longest[place] = max(int(waits[batch]), longest.get(place, 0))
     yield from ((queue, start, stop, waited) for (queue, start, stop), waited in longest.items())
 
 
-def _delays(lags: np.ndarray, producers: np.ndarray) -> np.ndarray:
+def _delays(lags: np.ndarray, stored_at: np.ndarray, producers: np.ndarray) -> np.ndarray:
     """By how much each lag exceeds both the previous and the least later lag of its producer.
 
     A sender's clock that is wrong, or is set meanwhile, would otherwise look like an outage.
@@ -63,12 +71,23 @@ def _delays(lags: np.ndarray, producers: np.ndarray) -> np.ndarray:
     delays = np.zeros(len(lags), np.int64)
     order = np.argsort(producers, kind="stable")
     for own in np.split(order, np.flatnonzero(columns.run_starts(producers[order]))[1:]):
-        if len(own) > 1:
+        if len(own) > 1 and _is_punctual(lags[own], stored_at[own]):
             earlier = lags[own][:-1]
             later = np.minimum.accumulate(lags[own][::-1])[::-1][1:]
             usual = np.maximum(np.append(later[0], earlier), np.append(later, earlier[-1]))
             delays[own] = np.maximum(lags[own] - usual, 0)
     return delays
+
+
+def _is_punctual(lags: np.ndarray, stored_at: np.ndarray) -> bool:
+    """Whether a producer's lags mostly stayed the same from one send to the next.
+
+    Each second counts once, because the end of one outage can store more sends than all other times together.
+    """
+    seconds = np.flatnonzero(columns.run_starts(stored_at // SECOND))
+    changes = np.abs(np.diff(lags, prepend=lags[0]))
+    is_steady = np.maximum.reduceat(changes, seconds) <= _BLOCKED_MICROS_MIN
+    return np.count_nonzero(~is_steady) <= max(len(seconds) // 2, _UNSTEADY_SECONDS)
 
 
 def silences_of(totals: Totals, details: Details, slo_seconds: float) -> list[Silence]:
