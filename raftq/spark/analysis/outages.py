@@ -87,7 +87,7 @@ def _is_punctual(lags: np.ndarray, stored_at: np.ndarray) -> bool:
     seconds = np.flatnonzero(columns.run_starts(stored_at // SECOND))
     changes = np.abs(np.diff(lags, prepend=lags[0]))
     is_steady = np.maximum.reduceat(changes, seconds) <= _BLOCKED_MICROS_MIN
-    return np.count_nonzero(~is_steady) <= max(len(seconds) // 2, _UNSTEADY_SECONDS)
+    return int(np.count_nonzero(~is_steady)) <= max(len(seconds) // 2, _UNSTEADY_SECONDS)
 
 
 def silences_of(totals: Totals, details: Details, slo_seconds: float) -> list[Silence]:
