@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from raftq.accounting.books import EXPIRED_ALREADY, Account, Broker, Order, PartitionBooks
 from raftq.accounting.range_map import RangeMap
+from raftq.accounting.sizes import uses_sizes
 from raftq.accounting.step import BALANCE, RULES, Step, Violation
 from raftq.endings import LOST, SETTLED_BEFORE
 from raftq.errors import Busy, RaftqError
@@ -32,6 +33,10 @@ def _configure(step: Step, books: PartitionBooks, broker: Broker) -> None:
     books.is_sealed = command.sealed
     if not books.config.is_log:
         books.floor = 0
+    if not uses_sizes(
+        old
+    ):  # A snapshot may have only estimates of the backlog's sizes, and the limit counts those.
+        books.sizes.add(broker.sizes(books.key, 0, books.next_offset))
     if _retimes_backlog(old, books.config):
         # The new times count from each message's arrival, which a snapshot need not have. So the books
         # cannot work them out in every interval, and take them from the state.

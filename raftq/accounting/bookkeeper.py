@@ -27,7 +27,7 @@ from raftq.accounting.books import (
     PartitionKey,
 )
 from raftq.accounting.reconcile import disagreements
-from raftq.accounting.step import BALANCE, RULES, Step, Violation
+from raftq.accounting.step import BALANCE, RULES, CaughtUp, Step, Violation
 from raftq.accounting.stretches import History, Stretch
 from raftq.accounting.times import StoredBatch
 from raftq.batch import PUBLISH, Buffer, read_header
@@ -66,6 +66,7 @@ class Bookkeeper:
         self._lead = broker.lead
         self._ticks = 0
         self._ticked = 0
+        self._caught_up = CaughtUp()
         self._partitions: dict[PartitionKey, PartitionBooks] = {}
         self._sweeping: dict[Account, PartitionBooks] = {}
         """The subscriptions with work that ticks continue."""
@@ -84,12 +85,14 @@ class Bookkeeper:
         """Check the next command, which the state machine has just applied. A no-op has no header."""
         kind = header[0] if header else 0
         command = None if kind in _WITHOUT_FIELDS else _decoded(header)
-        step = Step(meta.index, meta.log_time, kind, command, reply, self.violations)
+        step = Step(
+            meta.index, meta.log_time, kind, command, reply, self.violations, self._caught_up
+        )
         addressed = None
         if kind == PUBLISH:
             self._publish(step, body, broker)
         elif command is None:
-            self._read_reply(step)
+            self._read_reply(step, broker)
         else:
             addressed = self._enter(step, broker)
         for change in changes:
@@ -131,12 +134,15 @@ class Bookkeeper:
             )
             self.checked[BALANCE] += header.count * len(books.accounts)
 
-    def _read_reply(self, step: Step) -> None:
+    def _read_reply(self, step: Step, broker: Broker) -> None:
         if isinstance(step.reply, RaftqError):
             return
         if step.kind == layout.TICK:
             self._ticks += 1
             self._ticked = step.now
+            # A false claim of overdue timers can only let a late cancel pass.
+            if not broker.has_overdue_timers:
+                self._caught_up = CaughtUp(self._ticks, step.now)
         elif step.kind == layout.DELIVER:
             for result in step.reply.results:
                 for each in result.deliveries:
@@ -152,6 +158,8 @@ class Bookkeeper:
             books = self._in_service((command.queue, command.partition))
             if books is not None:
                 administration.ON_ONE_PARTITION[step.kind](step, books, broker)
+                if isinstance(command, Configure):
+                    books.configured_at_tick = self._ticks
             return books
         if isinstance(step.reply, RaftqError):
             return None
@@ -187,6 +195,9 @@ class Bookkeeper:
             administration.begin_waiting(step, books, account, change, broker)
         elif change.kind == "unsubscribed":
             self._unsubscribe(step, books, account)
+        if change.kind in {"redriven", WAITING}:
+            # While a message does not wait, the state may replace its size by an estimate, which then counts.
+            books.sizes.add(broker.sizes(books.key, change.start, change.stop))
 
     def _unsubscribe(self, step: Step, books: PartitionBooks, account: Account) -> None:
         is_asked = step.kind == layout.UNSUBSCRIBE or not account.can_expire
@@ -275,7 +286,7 @@ class Bookkeeper:
         return None if books is None or books.is_fenced else books
 
     def _open(self, books: PartitionBooks) -> None:
-        books.opened_at_tick = self._ticks
+        books.opened_at_tick = books.configured_at_tick = self._ticks
         self._partitions[books.key] = books
         if not books.is_fenced:
             self._watch(books)

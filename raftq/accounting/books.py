@@ -15,6 +15,7 @@ from raftq.accounting.filters import ValuesByHeader
 from raftq.accounting.key_order import KeyQueues
 from raftq.accounting.limits import InFlightLimits
 from raftq.accounting.range_map import RangeMap
+from raftq.accounting.sizes import BacklogSizes, SizedRun, uses_sizes
 from raftq.machine import ClockLead
 from raftq.queue.commands.forward import DeadLetterShipment
 from raftq.queue.config import BY_KEY, QueueConfig
@@ -141,9 +142,13 @@ class PartitionBooks:
     """A log's retention has passed the offsets below this."""
     opened_at_tick: int = 0
     """How many ticks the bookkeeper had seen when it opened these books."""
+    configured_at_tick: int = 0
+    """How many it had seen then, or at the last change of options, which may move due times into the past."""
     accounts: dict[str, Account] = field(default_factory=dict)
     facts: MessageFacts = field(default_factory=MessageFacts)
     dedup: DedupWindow = field(default_factory=DedupWindow)
+    sizes: BacklogSizes = field(default_factory=BacklogSizes)
+    """It is empty unless the queue evicts by `max_bytes`."""
     limits: InFlightLimits = field(init=False)
     _backlog: RangeSet | None = None
     """The messages that wait in any subscription. It is kept only once `backlog` has been asked."""
@@ -156,6 +161,8 @@ class PartitionBooks:
         self.config = config
         _, number = self.key
         self.limits = InFlightLimits.of(config, number)
+        if not uses_sizes(config):
+            self.sizes = BacklogSizes()
         if not uses_keys(config):
             # The state machine may forget them too, and treat the backlog as one key under a later limit.
             self.facts.keys.clear()
@@ -190,11 +197,24 @@ class PartitionBooks:
             for other in self.accounts.values():
                 for part in other.waiting.covered(start, stop):
                     self._backlog.include(*part)
+        self._forget_sizes(start, stop)
         for by_offset in account.held, account.failures, account.retries:
             if by_offset.count:
                 by_offset.take(start, stop)
         for key, offset in self.keyed(start, stop):
             account.by_key.remove(key, offset)
+
+    def _forget_sizes(self, start: int, stop: int) -> None:
+        """Drop the sizes of those of the messages that wait in no subscription."""
+        if self.sizes.by_offset.count:
+            for part in self._not_waiting(start, stop):
+                self.sizes.remove(*part)
+
+    def _not_waiting(self, start: int, stop: int) -> list[tuple[int, int]]:
+        parts = [(start, stop)]
+        for account in self.accounts.values():
+            parts = [gap for part in parts for gap in account.waiting.missing(*part)]
+        return parts
 
     def backlog(self) -> int:
         """The number of messages that count against `max_messages`."""
@@ -207,6 +227,7 @@ class PartitionBooks:
         self._backlog = None
         for start, stop in account.live():
             self.forget(start, stop)
+            self._forget_sizes(start, stop)
 
     def forget(self, start: int, stop: int) -> None:
         """Drop the facts of those of the messages that no subscription has."""
@@ -243,6 +264,11 @@ class Broker(Protocol):
     @property
     def lead(self) -> ClockLead: ...
 
+    @property
+    def has_overdue_timers(self) -> bool:
+        """Whether the last tick has left timers for the next one."""
+        ...
+
     def partitions(self) -> Iterable[PartitionKey]:
         """The partitions that are in service or fenced."""
         ...
@@ -257,6 +283,10 @@ class Broker(Protocol):
 
     def add_facts(self, books: PartitionBooks, offsets: RangeSet) -> None:
         """Add to `books.facts` what the state has about these messages."""
+        ...
+
+    def sizes(self, key: PartitionKey, start: int, stop: int) -> Iterable[SizedRun]:
+        """The sizes of the waiting messages in a range; none unless the queue evicts by `max_bytes`."""
         ...
 
     def retained(self, key: PartitionKey, start: int, stop: int) -> Iterable[tuple[int, int]]:

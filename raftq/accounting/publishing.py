@@ -10,6 +10,7 @@ from raftq import levels
 from raftq.accounting.books import EXPIRED_ALREADY, Account, PartitionBooks, uses_keys
 from raftq.accounting.filters import wants
 from raftq.accounting.limits import NO_KEY
+from raftq.accounting.sizes import sized_runs, sizes_in, uses_sizes
 from raftq.accounting.step import BALANCE, Duty, Step
 from raftq.accounting.times import NEVER, StoredBatch
 from raftq.batch import DEDUP, HEADERS, Batch, column, decode_headers
@@ -67,6 +68,8 @@ def _add_facts(books: PartitionBooks, batch: StoredBatch, base: int, level: int)
             facts.expiries.put(base + start, base + stop, expiry)
             if expiry <= batch.now:  # At the old level, a receive may come before the next tick.
                 facts.spared.add(base + start, base + stop)
+    if uses_sizes(config):
+        books.sizes.add(sized_runs(sizes_in(batch), base))
     if uses_keys(config):
         keys = column(batch.body, batch.header, "key_hash") or [NO_KEY] * batch.header.count
         facts.keys.update(enumerate(keys, base))

@@ -18,6 +18,7 @@ from raftq.accounting.books import (
     PartitionBooks,
 )
 from raftq.accounting.limits import is_exhausted, share
+from raftq.accounting.sizes import Eviction
 from raftq.accounting.step import BALANCE, Duty, Step
 from raftq.queue.commands import layout, leases, sweep
 from raftq.queue.commands.core import Purge, PurgeDead, Redrive
@@ -25,7 +26,7 @@ from raftq.queue.commands.forward import Forward
 from raftq.queue.commands.offsets import Cancel
 from raftq.queue.config import DEAD_LETTER, DISCARD, DROP_OLDEST
 from raftq.queue.journal import MessageChange
-from raftq.queue.structures.ranges import RangeSet, union
+from raftq.queue.structures.ranges import union
 
 _Ranges = Iterable[tuple[int, int]]
 _DEAD: Final = "dead"
@@ -74,15 +75,11 @@ class _Claim(NamedTuple):
         config = books.config
         if config.overflow != (DEAD_LETTER if self.change.kind == _DEAD else DROP_OLDEST):
             return []
-        if config.max_bytes:  # The books have no sizes.
-            return [self.bounds]
-        if books.key not in self.step.excess:
-            _, number = books.key
-            limit = share(config.max_messages, config.partitions, number)
-            self.step.excess[books.key] = (books.backlog() - limit, RangeSet())
-        excess, evicted = self.step.excess[books.key]
-        evicted.include(*self.bounds)
-        return self.all_if(evicted.count() <= excess)
+        if books.key not in self.step.evictions:
+            self.step.evictions[books.key] = _eviction(books)
+        eviction = self.step.evictions[books.key]
+        eviction.include(*self.bounds, books.sizes)
+        return self.all_if(eviction.is_needed)
 
     def acked_late(self) -> _Ranges:
         return self.step.leases(self.change, leases.ACK).covered(*self.bounds)
@@ -90,7 +87,14 @@ class _Claim(NamedTuple):
     def cancelled(self) -> _Ranges:
         if not self.is_addressed_by(Cancel):
             return []
-        return self.step.ranges().covered(*self.bounds)
+        named = self.step.ranges().covered(*self.bounds)
+        if self.step.command.ready:
+            return named
+        # A message stays scheduled after its due time, until a tick gets to it.
+        tick = self.step.caught_up
+        woken_until = tick.time if tick.ticks > self.books.configured_at_tick else 0
+        dues = (run for part in named for run in self.books.facts.dues.within(*part))
+        return [(start, stop) for start, stop, due in dues if due > woken_until]
 
     def purged(self) -> _Ranges:
         if self.is_addressed_by(Purge):
@@ -153,6 +157,16 @@ class _Claim(NamedTuple):
                         )
 
 
+def _eviction(books: PartitionBooks) -> Eviction:
+    config = books.config
+    _, number = books.key
+    excess_messages = books.backlog() - share(config.max_messages, config.partitions, number)
+    excess_bytes = books.sizes.total - share(config.max_bytes, config.partitions, number)
+    # The state has no size for a message that came back and ended in this one command.
+    lacks_sizes = config.max_bytes > 0 and books.sizes.by_offset.count < books.backlog()
+    return Eviction(books.backlog() if lacks_sizes else excess_messages, excess_bytes)
+
+
 class _Rule(NamedTuple):
     valid: Callable[[_Claim], _Ranges]
     otherwise: str
@@ -172,7 +186,7 @@ _RULES: Final = {
     (_DISCARDED, endings.FILTERED): _Rule(_Claim.permitted, "they match the filter"),
     (_DISCARDED, endings.REPEATED): _Rule(_Claim.permitted, "they are not duplicates"),
     (_DISCARDED, endings.ACKED_LATE): _Rule(_Claim.acked_late, _NO_COMMAND),
-    (_DISCARDED, endings.CANCELLED): _Rule(_Claim.cancelled, _NO_COMMAND),
+    (_DISCARDED, endings.CANCELLED): _Rule(_Claim.cancelled, "no cancel applies to them"),
     (_DISCARDED, endings.PURGED): _Rule(_Claim.purged, _NO_COMMAND),
     (_DISCARDED, endings.PURGED_DEAD): _Rule(_Claim.purged_dead, _NO_COMMAND),
     (_DISCARDED, endings.FORWARDED): _Rule(_Claim.forwarded, "no command confirms their arrival"),

@@ -27,6 +27,7 @@ def disagreements(
         yield Violation(BALANCE, *books.key, None, None, f"the log gives it other {what}")
     differences: list[tuple[str | None, _Difference]] = []
     differences += [(None, each) for each in _of_facts(books, state, now)]
+    differences.append((None, (BALANCE, _wrong_sizes(books, state), "have a wrong size")))
     for name, account in books.accounts.items():
         found = state.accounts.get(name)
         if found is None:
@@ -52,6 +53,15 @@ def _settings_that_differ(books: PartitionBooks, state: PartitionBooks) -> list[
         "dedup ids": books.dedup.originals == state.dedup.originals,
     }
     return [what for what, is_equal in agrees.items() if not is_equal]
+
+
+def _wrong_sizes(books: PartitionBooks, state: PartitionBooks) -> _Ranges:
+    return [
+        (low, high)
+        for start, stop, size in books.sizes.by_offset
+        for low, high, other in state.sizes.by_offset.within(start, stop)
+        if size != other
+    ]
 
 
 def _of_facts(books: PartitionBooks, state: PartitionBooks, now: int) -> Iterator[_Difference]:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from raftq.accounting.books import Account, PartitionBooks, PartitionKey
+from raftq.accounting.sizes import Eviction
 from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.core import Ack, Nack
 from raftq.queue.commands.leases import SettleLeases
@@ -37,6 +38,13 @@ class Duty(NamedTuple):
     text: str
 
 
+class CaughtUp(NamedTuple):
+    """The last tick that left no timer due: how many ticks there had been with it, and its log time."""
+
+    ticks: int = 0
+    time: int = 0
+
+
 @dataclass(slots=True)
 class Step:
     """`command` is None if no check needs its fields. `reply` is what the state machine answered."""
@@ -47,6 +55,7 @@ class Step:
     command: Any
     reply: Any
     violations: list[Violation]
+    caught_up: CaughtUp
     duties: list[Duty] = field(default_factory=list)
     permitted: dict[tuple[Account, str], RangeSet] = field(default_factory=dict)
     """The messages that a new batch, a rejection or a loss ends, by subscription and reason."""
@@ -55,8 +64,7 @@ class Step:
     first_lease: int = 0
     nacked: dict[tuple[PartitionBooks, Account, int, int], int] = field(default_factory=dict)
     """With order by key, the lowest offset that a nack has returned, by subscription, delivery and key."""
-    excess: dict[PartitionKey, tuple[int, RangeSet]] = field(default_factory=dict)
-    """For a full partition, how many messages were too many, and which it has evicted."""
+    evictions: dict[PartitionKey, Eviction] = field(default_factory=dict)
     _named: dict[tuple[Any, ...], RangeSet] | None = None
     """An index of what the command or its reply names. Each kind of command has one method that builds it."""
     _ranges: RangeSet | None = None

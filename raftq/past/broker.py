@@ -4,7 +4,7 @@ It only translates, and judges nothing.
 """
 
 from array import array
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 
 from raftq.accounting.books import (
     EXPIRED_ALREADY,
@@ -17,6 +17,7 @@ from raftq.accounting.books import (
     uses_keys,
 )
 from raftq.accounting.duplicates import Original
+from raftq.accounting.sizes import SizedRun, sized_runs, uses_sizes
 from raftq.accounting.times import NEVER
 from raftq.endings import SETTLED_BEFORE
 from raftq.ids import Partition as PartitionNumber
@@ -42,6 +43,10 @@ class MachineBroker:
     @property
     def lead(self) -> ClockLead:
         return self._machine.lead or NO_LEAD
+
+    @property
+    def has_overdue_timers(self) -> bool:
+        return self._machine.has_overdue_timers
 
     def partitions(self) -> Iterable[PartitionKey]:
         in_service = [(queue, number) for queue, number, _ in self._machine.partitions()]
@@ -70,6 +75,7 @@ class MachineBroker:
         for name, subscription in partition.subscriptions.items():
             books.accounts[name] = _account(subscription, partition.next_offset)
         self.add_facts(books, books.live())
+        books.sizes.add(self.sizes(key, 0, partition.next_offset))
         for account in books.accounts.values() if books.facts.keys else ():
             for key_hash, offset in (
                 each for part in account.waiting for each in books.keyed(*part)
@@ -111,6 +117,20 @@ class MachineBroker:
             if keys is not None:
                 for offset, key_hash in enumerate(keys.values(start, stop), start):
                     facts.keys.setdefault(offset, key_hash)
+
+    def sizes(self, key: PartitionKey, start: int, stop: int) -> Iterator[SizedRun]:
+        partition = self._partition(key)
+        if not uses_sizes(partition.config):
+            return
+        waiting = union(
+            part
+            for each in partition.subscriptions.values()
+            for part in each.finished.missing(min(max(start, each.start), stop), stop)
+        )
+        for low, high in waiting:
+            yield from sized_runs(
+                (partition.sizes.between(n, n + 1) for n in range(low, high)), low
+            )
 
     def retained(self, key: PartitionKey, start: int, stop: int) -> Iterable[tuple[int, int]]:
         bounds = self._partition(key).bounds

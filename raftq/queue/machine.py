@@ -334,6 +334,11 @@ class QueueMachine:
         return self._state.level
 
     @property
+    def has_overdue_timers(self) -> bool:
+        """Whether the last tick has left timers for the next one."""
+        return self._state.shared.unfinished_tick > 0
+
+    @property
     def owners(self) -> OwnerLookup:
         return OwnerLookup(self._state)
 

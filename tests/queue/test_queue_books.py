@@ -3,7 +3,7 @@
 from itertools import groupby
 
 import pytest
-from queue_random import KINDS, random_log
+from queue_random import KINDS, PARTITIONS, RandomRun, random_log
 from queue_world import QUEUE, SECOND, Client, World
 from support.books import apply_commands, audited
 
@@ -54,6 +54,43 @@ def test_random_commands_add_up_wherever_the_intervals_end(seeds):
         assert sum(each.acknowledged for each in balances) > 0
         assert not any(each.unchecked or each.unexplained for each in balances), seed
         assert audit(world, every=23) == ([], balances), seed
+
+
+def log_with_evictions_and_cancels(seed):
+    """A random run whose queue gains, changes and loses a limit in bytes, and whose newest messages are cancelled."""
+    run = RandomRun(seed)
+    world, draw = run.world, run.random
+    for number in range(200):
+        run.step()
+        if number % 25 == 10:
+            world.update(
+                max_bytes=draw.choice([None, 2_000, 5_000, 9_000]),
+                overflow=draw.choice(["drop_oldest", "dead_letter"]),
+            )
+        if number % 5 == 0:
+            partition = draw.randrange(PARTITIONS)
+            end = world.partition(partition=partition).next_offset
+            where = {
+                "queue": QUEUE,
+                "partition": partition,
+                "offsets": range(max(end - 9, 0), end + 1),
+            }
+            world.apply(encode_cancel(SESSIONLESS, **where, ready=draw.random() < 0.2))
+    return world
+
+
+@pytest.mark.parametrize(
+    "seeds", [(5, 6), pytest.param(range(7, 70), marks=pytest.mark.soak)], ids=str
+)
+def test_random_evictions_by_size_and_cancels_are_valid(seeds):
+    reasons = set()
+    for seed in seeds:
+        world = log_with_evictions_and_cancels(seed)
+        findings, balances = audit(world)
+        assert findings == [], seed
+        assert audit(world, every=23) == ([], balances), seed
+        reasons.update(reason for each in balances for reason in each.discarded)
+    assert {"overflow", "cancelled"} <= reasons
 
 
 def shop():

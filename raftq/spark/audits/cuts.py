@@ -11,7 +11,8 @@ all, and either committed or not:
     intervals   |   1   |    2    |     3    | 4 |
 
 A replay can begin only at a snapshot, so it has its own division into spans, each from the first snapshot
-at or after a cut to the next such snapshot.
+at or after a cut to the next such snapshot. A span also begins at each replica's newest snapshot, so that even a
+short log shows a snapshot that loads wrongly, or a node whose state has left the log's.
 """
 
 from bisect import bisect_right
@@ -21,7 +22,7 @@ from typing import Final, NamedTuple
 
 from raftq.limits import MIB
 from raftq.spark.logs.plan import Chunk, PlannedReplica, SegmentChunk, distinct_chunks, pack, within
-from raftq.spark.logs.spans import ReplaySpan, spans_of
+from raftq.spark.logs.spans import ReplaySpan, newest_snapshots, spans_of
 
 INTERVAL_BYTES: Final = 64 * MIB
 INTERVAL_ENTRIES: Final = 50_000
@@ -75,7 +76,7 @@ def cut_group(members: Sequence[PlannedReplica], *, with_replays: bool) -> Group
         for member in members
         for portion in pack(map(member.kept_chunk, member.kept.ranges))
     ]
-    replays = spans_of(members, cuts) if with_replays else []
+    replays = spans_of(members, [*cuts, *newest_snapshots(members)]) if with_replays else []
     return GroupCuts(stored=[*kept_tasks, *tasks.values()], replays=replays)
 
 

@@ -79,6 +79,13 @@ def spans_of(members: Sequence[PlannedReplica], cuts: Iterable[int] = ()) -> lis
     ]
 
 
+def newest_snapshots(members: Sequence[PlannedReplica]) -> Iterator[int]:
+    """For each replica, the last index at which one of its snapshots can begin a span; or 0."""
+    for member in members:
+        indexes = (each.index for each in member.replica.snapshots if each.meta)
+        yield max((index for index in indexes if index < member.marked_through), default=0)
+
+
 def _earliest_start(members: Sequence[PlannedReplica]) -> ReplayStart:
     """The first state from which a replay can reach the end. Raises Corrupted if there is none."""
     best = most_recent(members)

@@ -146,3 +146,100 @@ async def overflow_by_exactly_one_message(client):
     for letter in b"abcd":
         await client.send(QUEUE, bytes([letter]) * 1_000)
     return [body[0] for body in await drain(client)]
+
+
+async def send_ten_that_match_a_filter(client):
+    await client.create_queue(QUEUE)
+    await client.subscribe(QUEUE, "billing", filter={"type": "paid"})
+    for _ in range(10):
+        await client.send(QUEUE, b"order", headers={"type": "paid"})
+    return len(await drain(client, subscription="billing"))
+
+
+async def receive_one_key_three_times(client):
+    """Count the messages of one key that are in flight at once."""
+    await client.create_queue(QUEUE, ordering="key")
+    held = []
+    for _ in range(3):
+        await client.send(QUEUE, b"transfer", key=b"account")
+        held += await take(client, 1)
+    return len(held)
+
+
+async def repeat_an_id_late_in_the_window(client):
+    await client.create_queue(QUEUE, dedup_window=20)
+    await client.send(QUEUE, b"original", dedup_id="payment-7")
+    await asyncio.sleep(15)
+    await client.send(QUEUE, b"duplicate", dedup_id="payment-7")
+    return await drain(client)
+
+
+async def send_with_a_short_delay(client):
+    """Return what arrives before the delay has passed, and what arrives later."""
+    await client.create_queue(QUEUE)
+    await client.send(QUEUE, b"soon", delay=4)
+    return [await drain(client), await drain(client, wait=5)]
+
+
+async def receive_late_in_the_time_to_live(client):
+    await client.create_queue(QUEUE, message_ttl=20)
+    await client.send(QUEUE, b"fresh")
+    await asyncio.sleep(15)
+    return await drain(client)
+
+
+async def purge_one_of_two_subscriptions(client):
+    await client.create_queue(QUEUE)
+    await client.subscribe(QUEUE, "billing")
+    await client.send(QUEUE, b"invoice")
+    await client.purge_queue(QUEUE)
+    return [await drain(client), await drain(client, subscription="billing")]
+
+
+async def ack_in_a_transaction(client):
+    """Return what arrives after the commit."""
+    await client.create_queue(QUEUE, visibility_timeout=2)
+    await client.send(QUEUE, b"input")
+    async with client.transaction() as transaction:
+        [message] = await transaction.receive(QUEUE, wait=1)
+        await transaction.send(QUEUE, b"output")
+        await message.ack()
+    return sorted(await drain(client, wait=5))
+
+
+async def receive_late_in_an_sqs_retention(client):
+    await client.create_queue(QUEUE, semantics="sqs", message_ttl=60)
+    await client.send(QUEUE, b"retained")
+    await asyncio.sleep(40)
+    return await drain(client)
+
+
+async def forward_to_a_full_queue(client):
+    """Return what the dead-letter queue delivers once it has room."""
+    await client.create_queue(QUEUE, max_messages=1)
+    await client.create_queue("source", dead_letter_queue=QUEUE)
+    await client.send(QUEUE, b"earlier")
+    await client.send("source", b"rejected")
+    await client.nack(await client.receive("source", wait=1), reject=True)
+    await asyncio.sleep(10)
+    return await drain(client, wait=20)
+
+
+async def receive_twice_without_an_ack(client):
+    """Count the messages that are in flight at once."""
+    await client.create_queue(QUEUE, max_in_flight=3)
+    await client.send_many(QUEUE, [b"report"] * 4)
+    return len(await take(client, 2)) + len(await take(client, 2))
+
+
+async def receive_from_a_paused_queue(client):
+    await client.create_queue(QUEUE)
+    await client.send(QUEUE, b"held back")
+    await client.pause_queue(QUEUE)
+    return await drain(client)
+
+
+async def fail_until_dead(client):
+    await client.create_queue(QUEUE, delivery_limit=2)
+    await client.send(QUEUE, b"poison")
+    return await nack_until_dead(client)
