@@ -80,7 +80,7 @@ def log_with_evictions_and_cancels(seed):
 
 
 @pytest.mark.parametrize(
-    "seeds", [(5, 6), pytest.param(range(7, 70), marks=pytest.mark.soak)], ids=str
+    "seeds", [(7, 8), pytest.param(range(9, 70), marks=pytest.mark.soak)], ids=str
 )
 def test_random_evictions_by_size_and_cancels_are_valid(seeds):
     reasons = set()

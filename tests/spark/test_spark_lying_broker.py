@@ -4,9 +4,10 @@
 """
 
 import json
+from pathlib import Path
 
 import pytest
-from lying_broker.bugs import BUGS
+from lying_broker.bugs import BUGS, Chooser
 from lying_broker.planting import PACKAGE, PackageCopy, with_bug
 from lying_broker.running import audit_arguments, run_scenario
 from typer.testing import CliRunner
@@ -34,6 +35,21 @@ def test_each_bug_still_applies_to_the_source(bug):
     assert planted != healthy
     assert bug.broken != bug.promised
     assert [each.name for each in BUGS].count(bug.name) == 1
+
+
+def test_the_manual_lists_the_bugs_and_the_scores():
+    page = (Path(__file__).parents[2] / "docs/reference/audit.md").read_text("utf-8")
+    section = page.partition("### Planted bugs")[2].partition("\n#")[0]
+    assert [line for line in section.splitlines() if line.startswith("| `")] == [
+        f"| `{bug.name}` | {bug.breaks.value} | {bug.chosen_by.name.lower()} "
+        f"| {'missed' if bug.was_missed_at_first else 'caught'} |"
+        for bug in BUGS
+    ]
+    blind = [bug for bug in BUGS if bug.chosen_by is Chooser.BLIND]
+    caught_at_first = sum(not bug.was_missed_at_first for bug in blind)
+    assert f"caught {caught_at_first} of {len(blind)} blind bugs" in section
+    # `test_a_lying_broker_fails` demands that of every bug.
+    assert f"catches {len(BUGS)} of {len(BUGS)}." in section
 
 
 @each_bug

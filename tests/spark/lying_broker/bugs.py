@@ -10,7 +10,7 @@ from lying_broker import scenarios
 class Rule(Enum):
     """The rule of the audit that a bug breaks. It is noted before the audit first sees the bug."""
 
-    BALANCE = "each stored message is acknowledged, dead, discarded or waiting, with a true reason"
+    BALANCE = "the balance"
     KEY_ORDER = "order by key"
     DUE_TIMES = "due times"
     DELIVERY_LIMITS = "delivery limits"
@@ -38,6 +38,8 @@ class Bug(NamedTuple):
     before_restart: Callable | None = None
     """Client calls that run first. The node is then killed, and starts from its last snapshot."""
     runs_in_ci: bool = False
+    was_missed_at_first: bool = False
+    """Whether the audit passed the bug when it first saw it. A later fix does not change this."""
 
 
 BUGS = (
@@ -85,6 +87,8 @@ BUGS = (
         scenario=scenarios.cancel_too_late,
         promised=["due"],
         broken=[],
+        runs_in_ci=True,
+        was_missed_at_first=True,
     ),
     Bug(
         name="overflow_drops_one_too_many",
@@ -96,6 +100,8 @@ BUGS = (
         scenario=scenarios.overflow_by_exactly_one_message,
         promised=["b", "c", "d"],
         broken=["c", "d"],
+        runs_in_ci=True,
+        was_missed_at_first=True,
     ),
     Bug(
         name="snapshot_forgets_retries",
@@ -108,6 +114,8 @@ BUGS = (
         scenario=scenarios.wait_for_the_retry,
         promised=["retried", "new"],
         broken=["new"],
+        runs_in_ci=True,
+        was_missed_at_first=True,
     ),
     Bug(
         name="move_forgets_dead_letters",
