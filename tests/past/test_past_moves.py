@@ -248,9 +248,11 @@ def test_a_faulty_move_is_convicted(tmp_path, fault, change, offset, text, monke
     monkeypatch.setattr("raftq.spark.audits.cuts.INTERVAL_ENTRIES", 1)
     with fault(change):
         record(tmp_path, moved_once)
-    (finding,), _ = audited(tmp_path)
+    (finding, *others), _ = audited(tmp_path)
     assert (finding.audit, finding.offset) == ("moves", offset)
     assert text in finding.detail
+    # That fault also leaves the settled message in the ready queue, which the balance sees.
+    assert [each.audit for each in others] == (["balance"] if change is settle_one else [])
 
 
 def test_a_partition_that_left_and_never_arrived_is_convicted(tmp_path):
