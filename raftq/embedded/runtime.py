@@ -73,7 +73,7 @@ class NodeOptions:
     peer_listen: str | None
     peer_advertise: str | None
     join: str | None
-    replication_factor: int | None
+    replication_factor: int
     groups: int
     labels: Mapping[str, str]
     expected_members: Mapping[str, str] | None
@@ -95,6 +95,8 @@ class NodeOptions:
     clock: Clock | None
     seeds: str | Sequence[str] | None = None
     erase_within: Duration | None = None
+    is_replication_factor_given: bool = False
+    """The factor itself is never None, because a child process of an older release would refuse that."""
 
 
 class BoundAddresses(NamedTuple):
@@ -182,8 +184,9 @@ class LoopRuntime:
             tls_facts=self._tls.facts if self._tls else None,
         )
         self._config = _with_membership(self._config, options)
+        given_factor = options.replication_factor if options.is_replication_factor_given else None
         self.given = GivenSettings(
-            replication_factor=options.replication_factor,
+            replication_factor=given_factor,
             groups=options.groups or None,
             peer_address=self._config.new_peer_address,
             admin_password=options.admin_password,
@@ -480,10 +483,8 @@ def _own_peer_address(options: NodeOptions) -> str:
 
 def _with_membership(config: NodeConfig, options: NodeOptions) -> NodeConfig:
     """Apply `join`, `replication_factor` and a new peer address. Raises: InvalidArgument."""
-    given = options.replication_factor
-    factor: Any = config.replication_factor if given is None else given
-    is_integer = type(factor) is int
-    if not is_integer or factor not in (1, 3, 5):
+    factor: Any = options.replication_factor
+    if type(options.replication_factor) is not int or factor not in (1, 3, 5):
         raise InvalidArgument(f"the replication factor must be 1, 3 or 5, not {factor!r}")
     if factor != config.replication_factor and not levels.SCALING.at(config.max_feature_level):
         raise InvalidArgument(

@@ -31,7 +31,7 @@ from raftq.gateway.app import create_app
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.protocol import RESPONSE_SECONDS, Port
 from raftq.gateway.settings import Settings
-from raftq.gateway.supervisor import GatewaySupervisor, send_heartbeats
+from raftq.gateway.supervisor import GatewaySupervisor, heartbeat_pipe, send_heartbeats
 from raftq.gateway.tls import load_identity
 from raftq.observability import logs
 
@@ -76,16 +76,14 @@ def run(
     if workers == 1:
         loop.run(_serve_until_signal(settings, on_listening, service))
         return
-    heartbeats, workers_end = socket.socketpair(type=socket.SOCK_DGRAM)
     with (
-        heartbeats,
-        workers_end,
         loop.run(_prepare(settings)) as listener,
         TemporaryDirectory() as metrics,
         TemporaryDirectory() as shared,
+        heartbeat_pipe(Path(shared)) as heartbeats,
     ):
         os.environ["PROMETHEUS_MULTIPROC_DIR"] = metrics
-        factory = partial(_worker_app, shared_directory=Path(shared), heartbeats=workers_end)
+        factory = partial(_worker_app, shared_directory=Path(shared))
         supervisor = GatewaySupervisor(
             _config(settings, factory, workers),
             listener,
@@ -113,7 +111,7 @@ async def _serve_until_signal(
             service.stopping()
 
 
-def _worker_app(settings: Settings, shared_directory: Path, heartbeats: socket.socket) -> Starlette:
+def _worker_app(settings: Settings, shared_directory: Path) -> Starlette:
     def stop_with_supervisor() -> None:
         if supervisor := multiprocessing.parent_process():
             supervisor.join()
@@ -128,7 +126,7 @@ def _worker_app(settings: Settings, shared_directory: Path, heartbeats: socket.s
     _freeze_start_up_objects()
     # uvicorn calls this function on the worker's event loop.
     reload_on_hangup(ServiceManager())
-    send_heartbeats(heartbeats)
+    send_heartbeats(shared_directory)
     return app
 
 

@@ -2,16 +2,21 @@
 
 uvicorn's own check is answered by a thread, even if the event loop is stuck, and blocks the supervisor
 meanwhile. So each worker's loop sends heartbeats instead, which `raftq/env/freezes.py` judges.
+
+They go through a named pipe in the workers' shared directory. After an upgrade or a rollback in place, a
+supervisor starts workers of another release, so it cannot pass them a further argument.
 """
 
 import os
 import signal
 import socket
+import struct
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 import uvicorn
@@ -26,15 +31,34 @@ from raftq.observability import logs
 
 _log = logs.logger("raftq.gateway")
 
-_PID_BYTES_MAX: Final = 16
+_PIPE_NAME: Final = "heartbeats"
+_HEARTBEAT: Final = struct.Struct("=I")
+"""A worker's pid. So small a write to a pipe is never split."""
+_HEARTBEATS_PER_READ: Final = 1024
 
 
-def send_heartbeats(heartbeats: socket.socket) -> None:
+@contextmanager
+def heartbeat_pipe(shared_directory: Path) -> Iterator[int]:
+    """In the supervisor, create the pipe, and yield its descriptor."""
+    os.mkfifo(shared_directory / _PIPE_NAME, 0o600)
+    # It is also open for writing, so that it does not end while no worker has it open.
+    descriptor = os.open(shared_directory / _PIPE_NAME, os.O_RDWR | os.O_NONBLOCK)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def send_heartbeats(shared_directory: Path) -> None:
     """In a worker, send its pid from the running event loop for as long as that lasts."""
+    try:
+        descriptor = os.open(shared_directory / _PIPE_NAME, os.O_WRONLY | os.O_NONBLOCK)
+    except OSError:
+        return  # The supervisor is of an older release, or gone.
 
     def send() -> None:
         with suppress(OSError):  # The supervisor is behind, or gone.
-            heartbeats.send(b"%d" % os.getpid(), socket.MSG_DONTWAIT)
+            os.write(descriptor, _HEARTBEAT.pack(os.getpid()))
 
     repeat_on_loop(send, seconds=HEARTBEAT_SECONDS)
 
@@ -56,7 +80,7 @@ class GatewaySupervisor(Multiprocess):
         config: uvicorn.Config,
         listener: socket.socket,
         *,
-        heartbeats: socket.socket,
+        heartbeats: int,
         service: ServiceManager,
         exit_seconds: float,
     ) -> None:
@@ -120,10 +144,11 @@ class GatewaySupervisor(Multiprocess):
         return self._watches[worker.pid]
 
     def _read_heartbeats(self) -> None:
-        pids = set()
+        pids: set[int] = set()
         with suppress(BlockingIOError):
             while True:
-                pids.add(int(self._heartbeats.recv(_PID_BYTES_MAX, socket.MSG_DONTWAIT)))
+                received = os.read(self._heartbeats, _HEARTBEAT.size * _HEARTBEATS_PER_READ)
+                pids.update(pid for (pid,) in _HEARTBEAT.iter_unpack(received))
         for worker in self.processes:
             if worker.pid in pids:
                 watch = self._watch(worker)
@@ -135,7 +160,12 @@ class GatewaySupervisor(Multiprocess):
             watch = self._watch(worker)
             activity = watch.probe.activity()
             is_starting = not watch.has_started
-            if watch.detector.check(activity, seconds=HEARTBEAT_SECONDS, is_starting=is_starting):
+            if watch.detector.check(
+                activity,
+                seconds=HEARTBEAT_SECONDS,
+                is_starting=is_starting,
+                may_be_older=is_starting,
+            ):
                 silent_seconds = watch.detector.silent_seconds
                 _log.error("a worker is frozen; killing it", pid=worker.pid, seconds=silent_seconds)
                 watch.detector.note_kill()

@@ -74,6 +74,8 @@ class SupervisedProcess:
     has_failed: bool = False
     is_waiting_to_join: bool = False
     has_to_join: bool = False
+    has_sent_heartbeat: bool = False
+    """Whether the running process has. Its first heartbeat precedes its report that it listens."""
     freezes: FreezeDetector = field(default_factory=FreezeDetector)
 
     def send_signal(self, number: int) -> None:
@@ -222,11 +224,13 @@ class Supervisor:
             return await process.wait()
         finally:
             child.listening = None
+            child.has_sent_heartbeat = False
             process.stdin.close()
             await cancel_all([watching])
 
     def _read_report(self, child: SupervisedProcess, line: bytes) -> None:
         if line.rstrip() == HEARTBEAT_LINE.encode():
+            child.has_sent_heartbeat = True
             child.freezes.note_heartbeat()
             return
         try:
@@ -248,7 +252,10 @@ async def _kill_when_frozen(child: SupervisedProcess, pid: int) -> None:
         await asyncio.sleep(HEARTBEAT_SECONDS)
         is_starting = child.listening is None
         if child.freezes.check(
-            probe.activity(), seconds=HEARTBEAT_SECONDS, is_starting=is_starting
+            probe.activity(),
+            seconds=HEARTBEAT_SECONDS,
+            is_starting=is_starting,
+            may_be_older=not is_starting and not child.has_sent_heartbeat,
         ):
             break
     seconds = child.freezes.silent_seconds
