@@ -59,6 +59,8 @@ _SHORT_JOB_SETTINGS: Final = {
 
 _DEFAULTS: Final = {
     "spark.sql.session.timeZone": "UTC",
+    # raftq's readers push no filters, but a program's own data source may rely on this released default.
+    "spark.sql.python.filterPushdown.enabled": "true",
     "spark.ui.enabled": "false",
     "spark.ui.showConsoleProgress": "false",
 }

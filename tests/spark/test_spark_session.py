@@ -196,6 +196,7 @@ def test_shared_session_runs_queries_in_sql_and_in_python(spark):
 def test_shared_session_has_the_settings_that_raftq_relies_on(spark):
     settings = spark.conf
     assert settings.get("spark.sql.session.timeZone") == "UTC"
+    assert settings.get("spark.sql.python.filterPushdown.enabled") == "true"
     assert settings.get("spark.sql.shuffle.partitions") == "1"
     assert spark.sparkContext.getConf().get("spark.driver.host") == "127.0.0.1"
     assert spark.sparkContext.uiWebUrl is None
