@@ -59,7 +59,7 @@ COMMANDS: Final = {
     ),
     "audit": CommandEntry(
         "logs.audit:audit",
-        "Check a cluster's logs: checksums, replicas, acknowledgements, deliveries, transactions.",
+        "Account for every message in a cluster's logs, and check storage, replicas and deliveries.",
     ),
     "analyze": CommandEntry(
         "logs.analyze:analyze",

@@ -117,6 +117,7 @@ class Node(Lifecycle[BlockingNode]):
     _BLOCKING_METHODS = ("ready", "failed", "stop")
     _is_starting = False
     _is_stopped = False
+    _addresses: BoundAddresses | None = None
 
     def __init__(
         self,
@@ -198,7 +199,6 @@ class Node(Lifecycle[BlockingNode]):
         )
         self._local = LoopRuntime(self._options)
         self._runtime: NodeRuntime = self._local
-        self._addresses: BoundAddresses | None = None
 
     def _note_given(self, *, groups: int, peer_port: int) -> None:
         """Record the options of `raftq node` from which it has derived other arguments. 0 is none."""
