@@ -88,6 +88,9 @@ nav:
       - Erase a customer's data: guide/erasure.md
   - Integrate:
       - Embed a node: guide/embedding.md
+      - Deploy and roll back a service: guide/embedding-upgrades.md
+      - Run work in only one replica: guide/leader-only-work.md
+      - Keep replicated state in memory: guide/replicated-state.md
       - Test with pytest: guide/pytest.md
       - Run Django tasks: guide/django.md
       - Set a Django task's options: guide/django/options.md
