@@ -29,7 +29,7 @@ from raftq.client.ledger import LedgerWriter
 from raftq.client.lifetime import ClientResources, ManagedClient
 from raftq.client.message import AnyMessage, BaseMessage, Message, Settler, WrapSettler
 from raftq.client.options import ManyOptions, MessageExtras, MessageOptions, Start, visibility_us
-from raftq.client.ports import Outside, real_outside
+from raftq.client.ports import Outside, default_outside
 from raftq.client.producing.direct import DirectProducer
 from raftq.client.producing.encoding import (
     Envelope,
@@ -106,7 +106,7 @@ class BaseClient(
                 f"timeout must be above 0 seconds and at most a day, not {timeout!r:.100}"
             )
         self.timeout = timeout
-        self._outside = outside or real_outside()
+        self._outside = outside or default_outside()
         self._kind = kind
         self._wrap_settler = wrap_settler
         self._dead_letter_queue = dead_letter_queue

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from raftq.env import Clock, Entropy, Network, ProcessInfo
+from raftq.env import Clock, Entropy, Network, ProcessInfo, ambient
 from raftq.env.clock import RealClock
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
@@ -40,6 +40,11 @@ class RealOutside:
 
 def real_outside() -> RealOutside:
     return RealOutside(RealClock(), RealNetwork(), RealEntropy())
+
+
+def default_outside() -> Outside:
+    """Return the environment of the calling process: this machine's, or a simulated one's."""
+    return ambient.simulated_environment() or real_outside()
 
 
 def process_of(outside: Outside) -> ProcessInfo | None:

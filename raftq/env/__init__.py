@@ -4,6 +4,7 @@ Nodes and clients use only these, so the same code runs on real hardware and in 
 simulator (`raftq.sim`). The modules here are the real implementations:
 
     clock, entropy, boot          time, randomness and the machine's boot id
+    ambient                       the clocks and randomness of the calling process, for the task layer
     machine                       the kernel, and the file system of the data directory
     disk, aio, disk_threads       the data directory, and background syncs by Linux AIO or threads
     lookups                       whether files exist, without hiding I/O errors

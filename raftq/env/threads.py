@@ -17,6 +17,7 @@ from importlib.util import module_from_spec
 from types import SimpleNamespace
 from typing import Any, Generic, TypeVar
 
+from raftq.env.ambient import is_simulated
 from raftq.errors import InvalidArgument
 from raftq.platforms import is_posix
 
@@ -235,7 +236,9 @@ class RealThread:
 
 
 async def run_on_thread(work: Callable[[], Result], *, name: str) -> Result:
-    """Call `work` on a new thread, which does not delay the end of the process."""
+    """Call `work` on a new thread, which does not delay the end of the process; inline in the simulator."""
+    if is_simulated():
+        return work()
     result: Promise[Result] = Promise()
     try:
         RealThread(partial(result.resolve, work), name=name)

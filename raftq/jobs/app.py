@@ -1,6 +1,5 @@
 """The public `Jobs`: an application's tasks, its connection and its workers."""
 
-import asyncio
 import os
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
@@ -17,6 +16,7 @@ from raftq.client.blocking.bridge import process_lock
 from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.url import VARIABLE as URL_VARIABLE
+from raftq.env.offload import offload
 from raftq.errors import InvalidArgument, InvalidQueueName
 from raftq.jobs.batch import Batch
 from raftq.jobs.checking.assess import assess
@@ -521,7 +521,7 @@ class Jobs:
 
     async def aclose(self) -> None:
         """The async form of `close`."""
-        await asyncio.to_thread(self.close)
+        await offload(self.close)
 
     def _backend(self) -> JobBackend:
         """Return the current backend, replacing it if an environment variable such as `RAFTQ_URL` has changed."""

@@ -10,7 +10,6 @@ Rules:
    a refusal the calls are checked against the queue's current options, and the others are sent again.
 """
 
-import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import dropwhile
@@ -19,6 +18,7 @@ from typing import Final
 from raftq.client.options import read_options
 from raftq.client.ports import SECOND_US
 from raftq.client.results import QueueSummary
+from raftq.env import ambient
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.jobs.absorbing import originals_in_batch
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues, check_delay
@@ -116,7 +116,10 @@ class BulkSend:
         try:
             check_call_size(call, queue.config)
             check_delay(call, queue.name, queue.config)
-            read_options(self._queues.message_in(queue, call).options, int(time.time() * SECOND_US))
+            read_options(
+                self._queues.message_in(queue, call).options,
+                int(ambient.wall_seconds() * SECOND_US),
+            )
         except (InvalidArgument, MessageTooLarge) as error:
             return error
         return None
@@ -130,7 +133,7 @@ class BulkSend:
             self._errors[queue_name] = error
             return
         calls = {position: self._calls[position] for position in positions}
-        originals = originals_in_batch(calls, queue, time.time())
+        originals = originals_in_batch(calls, queue, ambient.wall_seconds())
         distinct = list(dict.fromkeys(originals.values()))
         unique = {each for each in distinct if self._unique.needs_token(self._calls[each], queue)}
         for members in self._rounds(distinct, unique):

@@ -5,7 +5,6 @@ It has the fake message that middleware sees, a fake store of progress, and the 
 
 import asyncio
 import inspect
-import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack
@@ -16,6 +15,7 @@ from raftq.client.consuming.settle import check_nack
 from raftq.client.message import BatchSource, NackOptions, Target
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.env import ambient
 from raftq.env.threads import Promise
 from raftq.ids import GroupId, Micros, Offset, Partition, QueueId, SessionId
 from raftq.text.parsing import Duration
@@ -39,7 +39,7 @@ class RecordedSource(BatchSource):
         self.partition = Partition(0)
         self.delivery = self.delivery_count = delivery_count
         self.failures = failures
-        self.log_time = Micros(int(time.time() * SECOND_US))
+        self.log_time = Micros(int(ambient.wall_seconds() * SECOND_US))
         self.suspicion = 0
         self.state = None
 

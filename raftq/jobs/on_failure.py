@@ -11,8 +11,6 @@ Rules:
 
 import asyncio
 import math
-import secrets
-import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from inspect import Parameter
@@ -27,6 +25,7 @@ from raftq.client.client import BaseClient
 from raftq.client.encryption import OVERHEAD_BYTES
 from raftq.client.message import BaseMessage
 from raftq.client.results import QueueSummary
+from raftq.env import ambient
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.jobs.core.arguments import misfit_before_call, misfit_of_order
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues
@@ -128,7 +127,7 @@ def failure_call(
     copy = replace(
         call,
         task=other.name,
-        id=secrets.token_hex(16),
+        id=ambient.random_hex(16),
         priority=other.priority,
         run_after=None,
         dedup_id=None,
@@ -193,8 +192,8 @@ class FailureSender:
                 sent = await self._send_once(outgoing, failure, message)
             except RaftqError as error:
                 self._queues.forget(outgoing.queue_name)  # An operator may replace it.
-                if time.monotonic() - logged_at >= _LOG_EVERY_SECONDS:
-                    logged_at = time.monotonic()
+                if ambient.monotonic_seconds() - logged_at >= _LOG_EVERY_SECONDS:
+                    logged_at = ambient.monotonic_seconds()
                     log.error(
                         "the job %s stays in flight until its on_failure, %s, is enqueued: %s",
                         job_id,

@@ -1,7 +1,5 @@
 """The public `Task`, which turns a call into a message."""
 
-import secrets
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, update_wrapper
@@ -15,6 +13,7 @@ from raftq.calls.value_limits import NestedTooDeeply, check_values
 from raftq.client.options import Moment, duration_us, parse_timestamp_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.encoding import checked_key
+from raftq.env import ambient
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.task_options import key_bytes
@@ -182,9 +181,9 @@ class Task(Generic[Arguments, Result]):
         delay = overrides.delay or None
         call = replace(
             written,
-            id=secrets.token_hex(16),
+            id=ambient.random_hex(16),
             priority=int(task.priority if overrides.priority is None else overrides.priority),
-            run_after=overrides.deliver_at if delay is None else time.time() + delay,
+            run_after=overrides.deliver_at if delay is None else ambient.wall_seconds() + delay,
             dedup_id=task.dedup_id(args, kwargs),
             options=task.call_options,
         )

@@ -6,8 +6,6 @@ It needs no cluster, and imitates a queue's priorities, order by key, retries, e
 import inspect
 import itertools
 import math
-import secrets
-import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -24,6 +22,7 @@ from raftq.client.message import NackOptions
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageState, MessageStatus
+from raftq.env import ambient
 from raftq.errors import InvalidArgument, InvalidCall, Timeout
 from raftq.failures import as_given_up, is_given_up
 from raftq.ids import Offset
@@ -143,16 +142,18 @@ class _RecordedJob:
         self._failures = 0
         self._control = RecordedControl(None)  # The attempt's abort flag and latest progress.
         self.outcome: JobOutcome | None = None
-        self._expires_at = (outgoing.call.run_after or time.time()) + (outgoing.expires or math.inf)
+        self._expires_at = (outgoing.call.run_after or ambient.wall_seconds()) + (
+            outgoing.expires or math.inf
+        )
         self._expired_state: MessageState = "discarded" if discards_expired else "dead"
 
     def skip_wait(self) -> None:
         """Skip the job's delay for `drain`. The skipped time still counts toward the job's expiry."""
-        self._expires_at -= max((self.now.until or 0) - time.time(), 0)
+        self._expires_at -= max((self.now.until or 0) - ambient.wall_seconds(), 0)
         self.expire_if_due()
 
     def expire_if_due(self) -> None:
-        if self.now.state in _WAITING and time.time() >= self._expires_at:
+        if self.now.state in _WAITING and ambient.wall_seconds() >= self._expires_at:
             self.now = MessageStatus(self._expired_state, "expired", self.now.error)
 
     async def status(self) -> MessageStatus:
@@ -238,7 +239,7 @@ class _RecordedJob:
             self.outcome = self._new_outcome().failed("rejected", nack["reason"], trace)
             self._report_failure()
         else:
-            until = time.time() + duration_us(nack["delay"], "delay") / SECOND_US
+            until = ambient.wall_seconds() + duration_us(nack["delay"], "delay") / SECOND_US
             self.now = MessageStatus("delayed", "", nack["reason"], deliveries, until)
             if self._failures and until >= self._expires_at and self._task.on_failure is not None:
                 self._report_failure()
@@ -414,7 +415,7 @@ class RecordingBackend:
 
     async def send_flow(self, plan: FlowPlan) -> RecordedFlow:
         queue = self._settings.queue(FLOWS_QUEUE)
-        flow_id = str(JobId(queue, 0, len(self._flows), secrets.token_hex(16)))
+        flow_id = str(JobId(queue, 0, len(self._flows), ambient.random_hex(16)))
         flow = RecordedFlow(flow_id, plan, send=self._record, send_on_failure=self._send_on_failure)
         self._flows[flow_id] = flow
         flow.advance()
@@ -443,7 +444,7 @@ class RecordingBackend:
         # Coalescing could move the call ahead of another task's job with the same key.
         if may_be_overtaking(self._tasks, outgoing, queue):
             return self._record(outgoing)
-        terms = UniqueCallProperties.of(outgoing, queue, time.time())
+        terms = UniqueCallProperties.of(outgoing, queue, ambient.wall_seconds())
         key = outgoing.key if queue.is_ordered else None
         earlier = self._unique_jobs[outgoing.queue_name, key or outgoing.unique]
         # The job whose due time, priority and key suit the call, if any.
@@ -507,7 +508,7 @@ class RecordingBackend:
                 for position, call in enumerate(calls)
                 if call.queue_name == queue_name
             }
-            original_of |= originals_in_batch(own, self._rules(queue_name), time.time())
+            original_of |= originals_in_batch(own, self._rules(queue_name), ambient.wall_seconds())
         jobs: list[_RecordedJob] = []
         for position, call in enumerate(calls):
             original = original_of[position]

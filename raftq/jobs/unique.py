@@ -23,8 +23,6 @@ Rules:
    job, starts over by itself. That is safe after any step, as after a sender's crash (rule 1).
 """
 
-import secrets
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -41,6 +39,7 @@ from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus, QueueSummary
 from raftq.client.stored import StoredBodies
+from raftq.env import ambient
 from raftq.errors import AccessDenied, Conflict, InvalidArgument, QueueNotFound, RaftqError
 from raftq.failures import UNKNOWN_TASK
 from raftq.jobs.absorbing import (
@@ -152,7 +151,7 @@ class UniqueSender:
 
     def _request(self, outgoing: OutgoingCall, queue: QueueRules) -> _UniqueCall:
         queue_name, task_name = outgoing.queue_name, outgoing.call.task
-        terms = UniqueCallProperties.of(outgoing, queue, time.time())
+        terms = UniqueCallProperties.of(outgoing, queue, ambient.wall_seconds())
         key = outgoing.key if queue.is_ordered else None
         if key is None or self._tasks.has_one_value_per_key(queue_name, task_name):
             log_key = f"unique:{outgoing.unique}"
@@ -254,7 +253,7 @@ class UniqueSender:
         histories: dict[bytes, TokenHistory],
     ) -> dict[int, UniqueToken]:
         """Return the own token of each call that no other sender has raced."""
-        now = time.time()
+        now = ambient.wall_seconds()
         tokens = {
             each.log_key: new_token(each.outgoing.call, each.terms, each.task, now)
             for each in requests.values()
@@ -326,7 +325,7 @@ class UniqueSender:
     async def _add_token(self, request: _UniqueCall, seen: TokenHistory) -> UniqueToken:
         """Return a token that was written after `seen` was read: the call's own, or another sender's."""
         call = request.outgoing.call
-        own = new_token(call, request.terms, request.task, time.time())
+        own = new_token(call, request.terms, request.task, ambient.wall_seconds())
         for _ in range(_RACES_MAX):
             with suppress(Conflict):
                 await self._tokens.append(request.log_key, own, after=seen)
@@ -346,8 +345,8 @@ class UniqueSender:
         """
         history = await self._tokens.read(request.log_key, 1)
         if any(each.text != sent.outgoing.dedup_id for each in history.newest_first):
-            call = replace(request.outgoing.call, id=secrets.token_hex(16))
-            token = new_token(call, request.terms, request.task, time.time())
+            call = replace(request.outgoing.call, id=ambient.random_hex(16))
+            token = new_token(call, request.terms, request.task, ambient.wall_seconds())
             await self._tokens.append(request.log_key, token, after=None)
 
     async def _send_with(self, outgoing: OutgoingCall, token: UniqueToken) -> SentCall:
@@ -424,7 +423,7 @@ def _expires_too_soon(request: _UniqueCall, token: UniqueToken, status: MessageS
     ttl = request.queue.message_ttl
     if not ttl:
         return False
-    now = time.time()
+    now = ambient.wall_seconds()
     jobs_seconds = token.written_at + ttl - max(status.until or now, now)
     calls_seconds = now + ttl - request.terms.due
     may_be_blocked = request.queue.is_ordered and request.terms.key and not status.delivery_count

@@ -7,8 +7,6 @@ a job fails for good; see `jobs.py`. A *slot* is room for one running handler.
 """
 
 import asyncio
-import random
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
@@ -24,6 +22,7 @@ from raftq.client.consuming.settle import check_nack
 from raftq.client.message import BaseMessage, NackOptions
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
+from raftq.env import ambient
 from raftq.errors import RaftqError
 from raftq.failures import OVERDUE, WORKER_DIED, as_given_up
 from raftq.federation.polled import PolledParts
@@ -116,7 +115,7 @@ class DispatchOptions:
     backoff: float | None
     max_backoff: float
     max_handling_time: float | None
-    uniform: Callable[[float, float], float] = random.uniform
+    uniform: Callable[[float, float], float] = ambient.uniform
     """Draws the jitter of retries. The simulator passes a seeded one."""
     fetches_ahead: bool = True
     supervised: SupervisedHandler | None = None
@@ -445,7 +444,10 @@ class JobDispatcher:
             loss = ProcessDied(WORKER_DIED)
             outcome.set_result(KilledOutcome.by(loss))
             failures.log_loss(job.label, loss)
-        elif options.expires and own_expiry(message, options, consumer.info.config) <= time.time():
+        elif (
+            options.expires
+            and own_expiry(message, options, consumer.info.config) <= ambient.wall_seconds()
+        ):
             job.confirm = None
             job.time_limit = None
             job.report.retry_delay = 1 / SECOND_US  # The queue's timers run before it can return.
@@ -747,7 +749,7 @@ def _predict_expiry(
     """
     if job.supervised is None or not (has_failed or job.message.failures):
         return delay
-    seconds_left = expiry(job.message, job.options, consumer.info.config) - time.time()
+    seconds_left = expiry(job.message, job.options, consumer.info.config) - ambient.wall_seconds()
     longest = delay or (_queue_backoff(consumer, job) if has_failed else 0.0)
     may_expire = longest + _EXPIRY_MARGIN_SECONDS >= seconds_left
     if may_expire and job.supervised.job_dying(job.message) is not None:

@@ -11,15 +11,16 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, nullcontext, suppress
-from contextvars import Context, copy_context
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, TypeVar, Unpack
 
 from raftq.client import tracing
-from raftq.client.blocking.message import BlockingMessage
+from raftq.client.blocking.message import BlockingMessage, nack_async
 from raftq.client.message import BaseMessage, Message, NackOptions, Settler
+from raftq.env import ambient
 from raftq.env.process import never_finalize
-from raftq.env.threads import is_patched, run_on_thread
+from raftq.env.threads import is_patched
 from raftq.text.parsing import Duration
 from raftq.worker.async_steps import AsyncSteps
 from raftq.worker.control import is_abort
@@ -77,7 +78,7 @@ class HandlerRunner:
         self._middleware = Hooks([each for layer in self._layers for each in layer.middleware])
         self._middleware_may_block = self._middleware.may_block or worker_hooks.has_plain_form
         """A worker's middleware that is both plain and async runs as plain: existing programs rely on that."""
-        self._thread_context = copy_context() if submit else Context()
+        self._thread_context = copy_context() if submit else ambient.empty_context()
         """What a job on a thread starts with. Only the main thread has the variables set at import."""
         self._allows_async_middleware = allows_async_middleware(handler)
         self._lifespan: Lifespan | None = None
@@ -94,9 +95,11 @@ class HandlerRunner:
         self._thread_spans: dict[BaseMessage, Any] = {}
         """The spans of running plain functions, which cannot be cancelled."""
         self._is_async = is_async(handler)
+        self._is_simulated = ambient.is_simulated()
+        """The simulator has no threads, so there every job runs on the loop."""
         self._threads: HandlerThreads | None = None
         # `is_patched` means that gevent has replaced threads with greenlets.
-        if not (submit or self._is_async or is_patched()):
+        if not (submit or self._is_async or is_patched() or self._is_simulated):
             self._threads = HandlerThreads(concurrency)
             self._submit = self._threads.submit
 
@@ -126,6 +129,8 @@ class HandlerRunner:
         return outcome
 
     def _runs_on_loop(self, job: DispatchedJob) -> bool:
+        if self._is_simulated:
+            return True
         if self._supervised is None or self._middleware_may_block:
             return self._is_async
         return self._supervised.is_async_job(job.options.name)
@@ -290,9 +295,7 @@ class HandlerRunner:
                 async with AsyncExitStack() as stack:
                     await self._limited(job, self._enter_and_call(stack, job))
         except Postponed as postponed:
-            if postponed.requeue is None:
-                return self._outcome(job, postponed)
-            return await run_on_thread(partial(self._requeue, job, postponed), name="raftq-requeue")
+            return await self._requeue_async(job, postponed)
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and outcome.cancelled():
                 return describe(error)  # It was abandoned, which the dispatcher has logged.
@@ -300,10 +303,17 @@ class HandlerRunner:
         return self._outcome(job, None)
 
     def _requeue(self, job: DispatchedJob, postponed: Postponed) -> Outcome:
-        """Requeue a postponed job, blocking. Plain jobs need this too: under gevent their thread has a loop."""
         try:
             if postponed.requeue is not None:
-                postponed.requeue()
+                job.message.nack(**postponed.requeue)
+        except Exception as error:
+            return self._outcome(job, error)
+        return self._outcome(job, postponed)
+
+    async def _requeue_async(self, job: DispatchedJob, postponed: Postponed) -> Outcome:
+        try:
+            if postponed.requeue is not None:
+                await nack_async(job.message, postponed.requeue)
         except Exception as error:
             return self._outcome(job, error)
         return self._outcome(job, postponed)

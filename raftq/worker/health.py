@@ -5,11 +5,11 @@ cluster, so nothing that an outage can cause fails liveness.
 """
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
+from raftq.env import ambient
 from raftq.errors import RaftqError
 from raftq.observability.histogram import Histogram
 from raftq.worker.shutdown import ShutdownDeadline
@@ -70,7 +70,7 @@ class WorkerHealth:
     async def watch(self, look_up: Callable[[], Awaitable[object]]) -> None:
         """Keep looking up a queue. This also shows that the client's event loop is running."""
         while True:
-            self._checked_at = time.monotonic()
+            self._checked_at = ambient.monotonic_seconds()
             try:
                 async with asyncio.timeout(_CHECK_SECONDS):
                     self.is_connected = await look_up() is not None
@@ -79,7 +79,10 @@ class WorkerHealth:
             await asyncio.sleep(_CHECK_INTERVAL_SECONDS)
 
     def not_live(self) -> list[str]:
-        if self._checked_at is not None and time.monotonic() - self._checked_at > _BLOCKED_SECONDS:
+        if (
+            self._checked_at is not None
+            and ambient.monotonic_seconds() - self._checked_at > _BLOCKED_SECONDS
+        ):
             return ["the thread that receives messages is blocked"]
         # During an outage, the handlers may be waiting for the cluster.
         if self.is_connected and sum(each.stuck for each in self.queues.values()) >= self.slots:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from raftq.client.api import QueueClient
 from raftq.client.consuming.scheduler import must_run_alone
-from raftq.client.message import BaseMessage
+from raftq.client.message import BaseMessage, NackOptions
 from raftq.env.threads import run_on_thread
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks
@@ -28,10 +28,10 @@ class ProcessDied(Exception):
 class Postponed(Exception):
     """The job goes back to its queue. That is neither a success nor a failure."""
 
-    def __init__(self, *, requeue: Callable[[], None] | None = None) -> None:
+    def __init__(self, *, requeue: NackOptions | None = None) -> None:
         super().__init__()
         self.requeue = requeue
-        """A blocking call that a job on the event loop leaves to the worker."""
+        """The nack to send where the job has run, if it needs a reason. Otherwise the dispatcher sends one."""
 
 
 class JobOptions(NamedTuple):

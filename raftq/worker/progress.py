@@ -6,10 +6,10 @@ An attempt's first report is stored at once, then one a second, and the last bef
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from contextvars import Context
 from functools import cached_property
 from typing import Any, Final, Protocol
 
+from raftq.env import ambient
 from raftq.env.threads import Promise
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.worker.control import JobControl, Report
@@ -63,7 +63,7 @@ class ProgressWriter:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-        self._loop.call_soon_threadsafe(start, context=Context())
+        self._loop.call_soon_threadsafe(start, context=ambient.empty_context())
 
     async def _load_previous(self, promise: Promise[Report | None]) -> None:
         try:

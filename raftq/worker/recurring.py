@@ -18,7 +18,7 @@ from raftq.calls.grants import current_user
 from raftq.client.api import ClientOptions
 from raftq.client.client import AsyncClient, BaseClient
 from raftq.client.consuming.reconnect import Reconnector
-from raftq.client.ports import SECOND_US, Outside, real_outside
+from raftq.client.ports import SECOND_US, Outside, default_outside
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.env.clock import mocked_offset
@@ -106,7 +106,7 @@ class ScheduleSender:
             else _FederatedScheduleClient(url, cluster_options=cluster_options, **own)
         )
         # The clock, network and randomness, which the simulator replaces.
-        outside = options.get("outside") or real_outside()
+        outside = options.get("outside") or default_outside()
         self._senders = [
             _TickSender(each, self._client, outside, filter_warning) for each in schedules
         ]

@@ -22,6 +22,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Final, NoReturn
 
+from raftq.env import ambient
 from raftq.env.log_buffer import is_writable
 from raftq.env.service_output import STANDARD_ERROR, exit_at_once
 from raftq.env.threads import Promise, RealThread
@@ -42,7 +43,7 @@ class ShutdownDeadline:
     """The end of a worker's grace period. Any thread and any signal handler may use it."""
 
     def __init__(self, grace_seconds: float, clock: Callable[[], float] | None = None) -> None:
-        self._clock = clock or time.monotonic
+        self._clock = clock or ambient.monotonic_seconds
         self.grace_seconds = grace_seconds
         self.is_started = False
         self._at = float("inf")

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Final, Unpack
 
 from raftq.client.api import ClientOptions, QueueClient
-from raftq.client.blocking.bridge import Bridge
+from raftq.client.blocking.bridge import Bridge, new_bridge
 from raftq.client.blocking.message import BlockingMessage, BridgedSettler
 from raftq.client.client import BaseClient
 from raftq.client.consuming.new_subscription import describe_new, is_missing
@@ -320,7 +320,7 @@ class Worker:
                 # It tells which messages may have crashed a consumer, and so get a process to themselves.
                 runs_alone=partial(runs_alone, self._policy.supervised),
             )
-        bridge = Bridge()  # The client's thread and its event loop.
+        bridge = new_bridge()  # The client's thread and its event loop.
         loop = bridge.call(asyncio.get_running_loop)
         done = asyncio.wrap_future(
             asyncio.run_coroutine_threadsafe(self._dispatch(bridge, runner), loop)

@@ -20,6 +20,7 @@ from typing import Any, Generic, TypeVar
 from raftq.client.lifetime import LAST_FLUSH_SECONDS, ClientResources, ManagedClient, take_over
 from raftq.client.transport.misuse import closed_error, forked_error
 from raftq.client.transport.own_loop import refuse_deadlock
+from raftq.env import ambient
 from raftq.env.clock import monotonic_seconds
 from raftq.env.loop import private_loop
 from raftq.env.process import after_exit_handlers, after_fork, at_exit, never_finalize, process_id
@@ -233,6 +234,53 @@ class Bridge:
                 self._is_stopping = True
                 self._loop.call_soon_threadsafe(_ThreadCall(_shut_down(None)).start)
         self._thread.join()
+
+
+class _SimulatedBridge(Bridge):
+    """A bridge to the simulator's only loop, on which its callers run too. It refuses the calls that would block."""
+
+    def __init__(self, client: ManagedClient | None) -> None:
+        self.resources = None if client is None else take_over(client)
+        self._process = process_id()
+        self._is_stopping = False
+        self._submitting = RealRLock()
+        self.calls = 0
+        self.abandoned = set()
+
+    def __del__(self) -> None:
+        """Do nothing, because a finalizer runs outside the simulated process that owns the client."""
+
+    @property
+    def _loop(self) -> asyncio.AbstractEventLoop:  # type: ignore[override]
+        return asyncio.get_running_loop()
+
+    @property
+    def is_running(self) -> bool:
+        return not self._is_stopping
+
+    @property
+    def takes_calls(self) -> bool:
+        return self.is_running
+
+    def run_unchecked(
+        self, work: Coroutine[Any, Any, Result], undo: Undo[Result] | None = None
+    ) -> Result:
+        del undo
+        work.close()
+        raise InvalidArgument("a simulated process cannot block; await the call's async form")
+
+    def call(self, work: Callable[[], Result]) -> Result:
+        return work()
+
+    def stop(self) -> None:
+        if self.is_running and self.resources is not None:
+            self.start(self.resources.close_unclosed())
+        self._is_stopping = True
+
+
+def new_bridge(client: ManagedClient | None = None) -> Bridge:
+    """Return a bridge that suits the calling process: a simulated one has no threads."""
+    return _SimulatedBridge(client) if ambient.is_simulated() else Bridge(client)
 
 
 @contextmanager

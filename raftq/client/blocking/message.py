@@ -10,7 +10,7 @@ from raftq.client import tracing
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.wrappers import documented_by
 from raftq.client.consuming.settle import SettlerProxy
-from raftq.client.message import BaseMessage, Message, Settler
+from raftq.client.message import BaseMessage, Message, NackOptions, Settler
 from raftq.client.variables import ContextAssignment
 from raftq.text.parsing import Duration
 
@@ -81,6 +81,14 @@ class BridgedSettler(SettlerProxy):
     def __init__(self, bridge: Bridge, settler: Settler) -> None:
         super().__init__(settler)
         self.bridge = bridge
+
+
+async def nack_async(message: BaseMessage, how: NackOptions) -> None:
+    """Nack a blocking message from any event loop, without blocking it."""
+    own = message.source.settler
+    assert isinstance(own, BridgedSettler)
+    with tracing.settle_span("nack", message) if tracing.is_enabled else nullcontext():
+        await own.bridge.run_async(own.settle_nack([message], **how))
 
 
 class MessageSource(Protocol):

@@ -4,7 +4,6 @@ It only looks up queues and reads logs. It opens no consumer or producer, so it 
 subscription, and no job gets a delivery. An outage raises, because a check that saw nothing must not pass.
 """
 
-import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from raftq.client.api import QueueClient
 from raftq.client.client import BaseClient
 from raftq.client.message_walk import MessageWalker
 from raftq.client.results import DEFAULT_SUBSCRIPTION, QueueDescription, QueueSummary
+from raftq.env.offload import offload
 from raftq.errors import (
     AccessDenied,
     InvalidArgument,
@@ -199,5 +199,5 @@ async def _read(
             messages = [found.message for found in step.found if not found.is_for_others]
             backlog.total -= len(step.found) - len(messages)
             # Validators and imports are the application's code, which may block or use this client.
-            await asyncio.to_thread(backlog.add, messages, deployment)
+            await offload(backlog.add, messages, deployment)
             report()

@@ -4,7 +4,6 @@ This is part of the pre-deploy check (`--check`). A flow is a workflow of task c
 of them (the plan), and its journal records which were enqueued and which succeeded.
 """
 
-import asyncio
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
@@ -18,6 +17,7 @@ from raftq.client.client import BaseClient
 from raftq.client.message_walk import MessageWalker, WalkedMessage
 from raftq.client.results import QueueDescription, QueueSummary
 from raftq.endings import FORMER_DEAD_LETTERS
+from raftq.env.offload import offload
 from raftq.errors import RaftqError
 from raftq.jobs.checking.backlog import Backlog, IncompatibleJobs
 from raftq.jobs.checking.deployment import Deployment, Incompatibility
@@ -74,7 +74,7 @@ class FlowBacklog(Backlog):
             async for step in steps:
                 self.unreadable += step.unreadable
                 # Validators and imports are the application's code, which may block or use this client.
-                misfits = await asyncio.to_thread(self._find_incompatible, step.found, deployment)
+                misfits = await offload(self._find_incompatible, step.found, deployment)
                 await at_most(_JOURNALS_AT_ONCE, map(count, misfits))
                 report()
 

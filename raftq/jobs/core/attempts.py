@@ -3,18 +3,16 @@
 The handlers of `raftq.jobs` and of the Django backend both call these functions for each delivery.
 """
 
-import asyncio
 import inspect
-import random
-import time
 from collections.abc import Callable
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Final
 
 from raftq.calls.format import Call, MalformedTask, decode, is_tick
 from raftq.client.blocking.message import BlockingMessage
-from raftq.client.message import BaseMessage
+from raftq.client.message import BaseMessage, NackOptions
 from raftq.client.ports import SECOND_US
+from raftq.env import ambient
 from raftq.failures import UNKNOWN_TASK
 from raftq.jobs.core.task_options import TaskOptions
 from raftq.worker.jobs import JobOptions, Postponed, is_last_attempt
@@ -76,15 +74,12 @@ def _has_no_attempt_left(message: BaseMessage, delivery_limit: int | None) -> bo
 def wait_for_newer_worker(
     call: Call, message: BlockingMessage, problem: str, timeout: float
 ) -> None:
-    """Requeue the call and raise `Postponed`, unless it has waited long enough and must fail."""
+    """Raise `Postponed`, which requeues the call, unless it has waited long enough and must fail."""
     delay = unknown_task_delay(call, message, timeout)
     if delay is not None:
-        _warn_of_unknown(problem, time.monotonic() // 60)
-        requeue = partial(message.nack, delay=delay, count=False, reason=f"{UNKNOWN_TASK}{problem}")
-        if asyncio._get_running_loop() is not None:  # noqa: SLF001 - the form that does not raise.
-            raise Postponed(requeue=requeue)
-        requeue()
-        raise Postponed
+        _warn_of_unknown(problem, ambient.monotonic_seconds() // 60)
+        reason = f"{UNKNOWN_TASK}{problem}"
+        raise Postponed(requeue=NackOptions(delay=delay, reason=reason, count=False, reject=False))
 
 
 def unknown_task_delay(call: Call, message: BaseMessage, timeout: float) -> float | None:
@@ -92,12 +87,12 @@ def unknown_task_delay(call: Call, message: BaseMessage, timeout: float) -> floa
     sent = message.timestamp
     if is_tick(message):  # A scheduled run can be sent long after its nominal time.
         sent = message.source.log_time_us(message.offset) / SECOND_US
-    age = time.time() - max(sent, call.run_after or 0)
+    age = ambient.wall_seconds() - max(sent, call.run_after or 0)
     if not timeout or age >= timeout:
         return None
     # Not by the age: a call that has waited in a backlog should find a newer worker soon.
     delay = min(message.delivery_count / 2, _UNKNOWN_DELAY_MAX)
-    return delay * random.uniform(0.5, 1)
+    return delay * ambient.uniform(0.5, 1)
 
 
 @lru_cache(256)

@@ -6,13 +6,13 @@ because every refused request would add an entry to the audit trail.
 
 import asyncio
 import math
-import time
 from functools import lru_cache, partial
 from typing import Any, Final
 
 from raftq.calls.grants import current_user
 from raftq.client.client import BaseClient
 from raftq.client.single_flight import SingleFlight
+from raftq.env import ambient
 from raftq.errors import AccessDenied, RaftqError
 from raftq.worker.logs import describe, escape, log
 
@@ -57,7 +57,7 @@ class CachedPermission:
 
 
 def warn_of_problem(queue: str, error: RaftqError) -> None:
-    _warn(queue, escape(describe(error)), time.monotonic() // _WARN_EVERY_SECONDS)
+    _warn(queue, escape(describe(error)), ambient.monotonic_seconds() // _WARN_EVERY_SECONDS)
 
 
 @lru_cache(256)

@@ -13,8 +13,6 @@ Rules:
 """
 
 import asyncio
-import secrets
-import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -49,6 +47,7 @@ from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import Receipt
 from raftq.client.queue_lookup import may_exist
 from raftq.client.stored import read_stored
+from raftq.env import ambient
 from raftq.errors import (
     AccessDenied,
     ConnectionFailed,
@@ -99,7 +98,9 @@ class _NoteLog:
     def is_refused(self) -> bool:
         """Whether a write was refused recently, so that another would only repeat the error."""
         refused_at = self._refused_at
-        return refused_at is not None and time.monotonic() - refused_at < HEARTBEAT_SECONDS
+        return (
+            refused_at is not None and ambient.monotonic_seconds() - refused_at < HEARTBEAT_SECONDS
+        )
 
     @contextmanager
     def ignoring_errors(self) -> Iterator[None]:
@@ -120,7 +121,7 @@ class _NoteLog:
                 self.name,
                 escape(str(error)),
             )
-        self._refused_at = time.monotonic()
+        self._refused_at = ambient.monotonic_seconds()
 
     async def check_grant(self) -> None:
         """Check the permission before sending: a denied request counts towards alerts. Raises: RaftqError."""
@@ -251,8 +252,8 @@ class _ScheduleWriter:
     ) -> None:
         self._client = client
         self._log = notes
-        self._worker = secrets.token_hex(8)
-        self._started_at = time.monotonic()
+        self._worker = ambient.random_hex(8)
+        self._started_at = ambient.monotonic_seconds()
         self._has_ticked = asyncio.Event()
         self._has_begun = asyncio.Event()
         self._schedules = [_note_of(each) for each in schedules]
@@ -333,7 +334,7 @@ class _ScheduleWriter:
                     await self._check_outcome(schedule)
             note = WorkerNote(
                 worker=self._worker,
-                uptime_seconds=round(time.monotonic() - self._started_at, 3),
+                uptime_seconds=round(ambient.monotonic_seconds() - self._started_at, 3),
                 queues=list(self._log.queues),
                 schedules=self._schedules,
                 has_stopped=has_stopped,

@@ -13,7 +13,6 @@ Rules:
 """
 
 import asyncio
-import secrets
 from collections.abc import Awaitable, Callable
 
 from raftq.calls.job_logs import JobRef
@@ -21,6 +20,7 @@ from raftq.calls.progress import ProgressLog, ProgressRecord
 from raftq.calls.seen import MessageLocation
 from raftq.client.queue_lookup import may_exist
 from raftq.client.results import QueueSummary
+from raftq.env import ambient
 from raftq.errors import Conflict, InvalidArgument, QueueInStandby, QueueNotFound, RaftqError
 from raftq.jobs.core.log_access import CachedPermission, warn_of_problem
 from raftq.worker.control import Report
@@ -79,7 +79,7 @@ class AttemptProgress:
         self._log = log
         self._job = job
         self._is_held = is_held
-        self._attempt = secrets.token_hex(8)
+        self._attempt = ambient.random_hex(8)
         self._lock = asyncio.Lock()
         self._version: int | None = None
         self._previous: Report | None = None

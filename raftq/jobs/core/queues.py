@@ -10,7 +10,6 @@ wait for the timeouts of all before it. Concurrent callers share one lookup inst
 import asyncio
 import logging
 import math
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -28,6 +27,7 @@ from raftq.client.producing.receipts import Receipt
 from raftq.client.queue_lookup import once_created
 from raftq.client.results import QueueSummary
 from raftq.client.single_flight import SingleFlight
+from raftq.env import ambient
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueExists, QueueNotFound, RaftqError
 from raftq.jobs.core.settings import Settings
 from raftq.limits import DEFAULT_MESSAGE_BYTES, DELAY_MICROS_MAX
@@ -210,14 +210,17 @@ class TaskQueues:
         return bool(known.config.get("encrypted"))
 
     def is_stale(self, queue_name: str) -> bool:
-        return time.monotonic() - self._read_at.get(queue_name, -math.inf) >= REFRESH_SECONDS
+        return (
+            ambient.monotonic_seconds() - self._read_at.get(queue_name, -math.inf)
+            >= REFRESH_SECONDS
+        )
 
     def forget(self, queue_name: str) -> None:
         self._queues.pop(queue_name, None)
 
     async def refresh(self, queue_name: str) -> None:
         """Read the queue's options again. During an outage, keep the cached ones."""
-        self._read_at[queue_name] = time.monotonic()
+        self._read_at[queue_name] = ambient.monotonic_seconds()
         with suppress(RaftqError, TimeoutError):
             async with asyncio.timeout(_REFRESH_WAIT_SECONDS):
                 name = self.settings.queue(queue_name)
@@ -259,7 +262,7 @@ class TaskQueues:
         return queue
 
     def _remember(self, queue_name: str, queue: QueueSummary, wanted: dict[str, Any]) -> None:
-        self._read_at[queue_name] = time.monotonic()
+        self._read_at[queue_name] = ambient.monotonic_seconds()
         self._queues[queue_name] = queue
         if self._checked_ids.get(queue_name) != queue.id:
             self._checked_ids[queue_name] = queue.id
@@ -277,7 +280,9 @@ class _Timing(NamedTuple):
     def as_delay(self) -> "_Timing":
         if self.deliver_at is None:
             return self
-        return _Timing(delay=max(self.deliver_at - time.time(), _INSTANT_SECONDS), ttl=self.ttl)
+        return _Timing(
+            delay=max(self.deliver_at - ambient.wall_seconds(), _INSTANT_SECONDS), ttl=self.ttl
+        )
 
 
 def _timing(queue: QueueSummary, outgoing: OutgoingCall) -> _Timing:
@@ -289,7 +294,7 @@ def _timing(queue: QueueSummary, outgoing: OutgoingCall) -> _Timing:
     if deliver_at is None:
         wait = delay or queue.config.get("delay_us", 0) / SECOND_US
     else:
-        wait = deliver_at - time.time()
+        wait = deliver_at - ambient.wall_seconds()
     ttl = min(wait + outgoing.expires, DELAY_MICROS_MAX // SECOND_US)
     if ttl <= 0:  # It has expired already, so it must not be ready even for an instant.
         return _Timing(delay=_INSTANT_SECONDS, ttl=_INSTANT_SECONDS)

@@ -15,7 +15,6 @@ Rules:
 
 import asyncio
 import math
-import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
@@ -28,6 +27,7 @@ from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.client.single_flight import SingleFlight
+from raftq.env import ambient
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
 from raftq.jobs.core.queues import TaskQueues, provide_log
 from raftq.jobs.core.settings import RESULTS_LOG
@@ -154,8 +154,8 @@ class ResultLog:
                 return await producer.send(record, key=key, acks="quorum")
 
     def _log_failure(self, error: RaftqError) -> None:
-        if time.monotonic() - self._logged_at >= _LOG_EVERY_SECONDS:
-            self._logged_at = time.monotonic()
+        if ambient.monotonic_seconds() - self._logged_at >= _LOG_EVERY_SECONDS:
+            self._logged_at = ambient.monotonic_seconds()
             report = log.warning if error.retriable else log.error
             report("finished jobs wait until their results are stored: %s", escape(describe(error)))
 

@@ -11,7 +11,6 @@ Rules:
 """
 
 import asyncio
-import time
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import chain
@@ -34,6 +33,7 @@ from raftq.client.ports import SECOND_US
 from raftq.client.queue_lookup import may_exist
 from raftq.client.results import QueueSummary
 from raftq.client.waiting import MessageWaits
+from raftq.env import ambient
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError, StaleReceipt
 from raftq.jobs.core.monitor import application_with
 from raftq.jobs.core.queues import TaskQueues
@@ -300,7 +300,7 @@ async def _save(runner: FlowRunner) -> None:
 
 
 def _warn(text: str) -> None:
-    _warn_once(escape(text), time.monotonic() // _WARN_EVERY_SECONDS)
+    _warn_once(escape(text), ambient.monotonic_seconds() // _WARN_EVERY_SECONDS)
 
 
 @lru_cache(256)

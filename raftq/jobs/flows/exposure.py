@@ -4,7 +4,6 @@ A flow's arguments are in the queue of flows, and its results go to the result l
 (the plan) lists the encrypted queues that its sender knew, but a sender may see none. So the real queues decide.
 """
 
-import time
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -13,6 +12,7 @@ from raftq.calls.flows.plan import FlowPlan, PlannedCall
 from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG
 from raftq.client.client import BaseClient
 from raftq.client.results import QueueSummary
+from raftq.env import ambient
 from raftq.errors import QueueNotFound
 from raftq.jobs.core.log_access import CachedPermission
 from raftq.jobs.core.queues import REFRESH_SECONDS
@@ -70,11 +70,13 @@ class ExposureCheck:
     async def _is_encrypted(self, name: str) -> bool:
         """Return whether the queue is encrypted, or would be if this worker created it."""
         seen = self._seen.get(name)
-        if seen is not None and time.monotonic() - seen.seen_at < REFRESH_SECONDS:
+        if seen is not None and ambient.monotonic_seconds() - seen.seen_at < REFRESH_SECONDS:
             return seen.is_encrypted
         with suppress(QueueNotFound):
             queue = await self._client.get_queue(self._settings.queue(name))
-            self._seen[name] = _SeenQueue(bool(queue.config.get("encrypted")), time.monotonic())
+            self._seen[name] = _SeenQueue(
+                bool(queue.config.get("encrypted")), ambient.monotonic_seconds()
+            )
             return self._seen[name].is_encrypted
         if name in (FLOWS_QUEUE, RESULTS_LOG):  # It will be as encrypted as its siblings.
             return True

@@ -3,7 +3,6 @@
 A flow is a workflow that enqueues each of its calls exactly once. Calls that would break this are refused.
 """
 
-import time
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -11,6 +10,7 @@ from msgspec.structs import replace
 
 from raftq.calls.flows.plan import CALLS_MAX, PlannedCall
 from raftq.calls.format import Call, InFlow, encode
+from raftq.env import ambient
 from raftq.errors import InvalidArgument
 from raftq.jobs.core.queues import OutgoingCall, check_delay
 from raftq.jobs.definitions import KEEP_RESULT, TaskDefinition
@@ -78,7 +78,7 @@ def outgoing_of(
 ) -> OutgoingCall:
     """Return a planned call, ready to be sent now."""
     if planned_call.delay is not None:
-        call = replace(call, run_after=time.time() + planned_call.delay)
+        call = replace(call, run_after=ambient.wall_seconds() + planned_call.delay)
     return OutgoingCall(
         queue_name=planned_call.queue,
         call=call,

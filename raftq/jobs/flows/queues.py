@@ -12,7 +12,6 @@ Rules:
 """
 
 import asyncio
-import secrets
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -30,6 +29,7 @@ from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.client.single_flight import SingleFlight
+from raftq.env import ambient
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.core.log_access import CachedPermission
 from raftq.jobs.core.queues import NewLog, TaskQueues, deserves_second_try, provide_log
@@ -96,7 +96,7 @@ class FlowSender:
 
     async def send(self, plan: FlowPlan) -> tuple[Call, Receipt]:
         """Return once the cluster has stored the plan."""
-        call = Call(task=FLOW_TASK, id=secrets.token_hex(16), options={KEEP_RESULT: True})
+        call = Call(task=FLOW_TASK, id=ambient.random_hex(16), options={KEEP_RESULT: True})
         try:
             return call, await self._send_once(call, plan)
         except RaftqError as error:

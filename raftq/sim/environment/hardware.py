@@ -9,7 +9,7 @@ Rules
 
 from dataclasses import dataclass
 
-from raftq.env import Environment, FileSystem
+from raftq.env import Environment, FileSystem, ambient
 from raftq.ids import Micros
 from raftq.sim.environment.clock import RATE_ONE, SimClock
 from raftq.sim.environment.disk import SimDisk
@@ -77,6 +77,7 @@ class Hardware:
             process=SimProcessInfo(self.name, self.starts),
             machine=self.machine,
         )
+        ambient.simulate(self.process.context, environment)
         return self.process, environment
 
     def kill(self) -> None:
