@@ -11,4 +11,5 @@ members   finds the jobs of members, and requests their statuses
 overview  describes a flow's steps, progress and failed members
 abort     stops a flow and its members
 retry     prepares the retry of a dead flow
+advice    says what a flow needs after the retry of a member
 """

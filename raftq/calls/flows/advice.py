@@ -1,0 +1,72 @@
+"""Says what a flow (a workflow) still needs after a tool has retried some of its jobs, and not the flow itself."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from raftq.calls.finding import JobFinder
+from raftq.calls.grants import current_user
+from raftq.calls.ids import JobId
+from raftq.calls.log_names import FLOWS_QUEUE
+from raftq.calls.ownership import OwnerLookup
+from raftq.calls.seen import WAITING, SeenJob
+from raftq.client.client import AsyncClient
+from raftq.errors import JobNotFound, RaftqError
+from raftq.flow_queues import holds_flows
+
+_LOOKED_UP_MAX: Final = 20
+"""Each flow costs several requests, and one retry can reach the jobs of thousands."""
+
+_DEAD: Final = "is dead, and goes on only if it is retried too"
+_RUNNING: Final = "goes on once its step has succeeded, but needs a retry if it fails first"
+_ENDED: Final = "has ended, so no further step follows"
+_UNKNOWN: Final = "needs a retry of its own if it is dead"
+
+
+class FlowAdvice(NamedTuple):
+    """What one flow needs. A sender has written its id, so that needs escaping."""
+
+    flow: str
+    need: str
+    """It continues a sentence that begins with the flow."""
+
+    @property
+    def needs_retry(self) -> bool:
+        return self.need == _DEAD
+
+    def __str__(self) -> str:
+        return f"the flow {self.flow} {self.need}"
+
+
+async def advise_on_flows(client: AsyncClient, retried: Iterable[SeenJob]) -> list[FlowAdvice]:
+    """Return the advice for each flow that has sent some of these jobs. It raises no `RaftqError`."""
+    queues = {job.call.flow["id"]: job.place.queue for job in retried if job.call.flow}
+    finder, owners = JobFinder(client), OwnerLookup(client)
+    advice: list[FlowAdvice] = []
+    for text, queue in queues.items():
+        # A job's flow is a claim. Another application's flow must not be offered for a retry.
+        with suppress(RaftqError):
+            flow = JobId.parse(text)
+            prefix = flow.queue.removesuffix(FLOWS_QUEUE)
+            if holds_flows(flow.queue) and await owners.belongs_to(prefix, queue):
+                is_looked_up = len(advice) < _LOOKED_UP_MAX
+                need = await _need_of(client, finder, flow) if is_looked_up else _UNKNOWN
+                advice.append(FlowAdvice(str(flow), need))
+    return advice
+
+
+async def _need_of(client: AsyncClient, finder: JobFinder, flow: JobId) -> str:
+    try:
+        # A refused request would fill the audit trail.
+        if not (await current_user(client)).may("receive", flow.queue):
+            return _UNKNOWN
+        job = (await finder.by_id(flow)).seen
+    except JobNotFound:
+        return _ENDED
+    except RaftqError:
+        return _UNKNOWN
+    if job is None or job.is_gone:
+        return _ENDED
+    if job.state == "dead":
+        return _DEAD
+    return _RUNNING if job.state in {*WAITING, "running"} else _ENDED
