@@ -82,6 +82,8 @@ MOVED: Final = {
     "raftq.host.proposals.held": "raftq.host.proposals.deferred",
     "raftq.host.snapshots.keeper": "raftq.host.snapshots.kept_files",
     "raftq.host.transport.lanes": "raftq.host.transport.frame_queue",
+    "raftq.jobs.checking.signatures": "raftq.jobs.checking.verdicts",
+    "raftq.jobs.checking.undescribed": "raftq.jobs.core.typed_calls",
     "raftq.jobs.core.calls": "raftq.calls.format",
     "raftq.jobs.flows.holder": "raftq.jobs.flows.consumer",
     "raftq.jobs.flows.turn": "raftq.jobs.flows.runner",

@@ -268,6 +268,11 @@ UNIQUE_NAMES_HEADER: Final = _declare(ReservedName(
     meaning="The names of that job's positional arguments.",
     is_copied=True,
 ))
+UNIQUE_PARAMETERS_HEADER: Final = _declare(ReservedName(
+    "header", "unique-parameters", owner="jobs.tokens",
+    meaning="The other parameters of that job's task, unless it is encrypted.",
+    is_copied=True,
+))
 
 # fmt: on
 

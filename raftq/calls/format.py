@@ -89,6 +89,8 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     """The `joint_digest` of the shapes, in a message that would be too large with them."""
     argument_names: Any = None
     """The names of the first `args` in the sender's code. `with_names` adds them, and `encode` does not."""
+    other_parameters: Any = None
+    """The rest of the sender's parameters, likewise. One like "*rest" has taken the `args` that have no name."""
 
     @property
     def is_extended(self) -> bool:
@@ -120,7 +122,7 @@ def encode(call: Call) -> bytes:
 
 def _fields(call: Call) -> dict[str, Any]:
     fields = msgspec.structs.asdict(call)
-    del fields["argument_names"]
+    del fields["argument_names"], fields["other_parameters"]
     for name in _OPTIONAL_FIELDS:
         if fields[name] is None:
             del fields[name]
@@ -139,14 +141,35 @@ def with_arguments_of(call: Call, body: bytes) -> Call:
     return msgspec.structs.replace(call, args=own.args, kwargs=own.kwargs)
 
 
-def with_names(body: bytes, names: tuple[str, ...]) -> bytes:
-    """Return an encoded call with the names of its positional arguments."""
-    return body[:-1] + _names_field(names) if names else body
+def with_names(
+    body: bytes, names: tuple[str, ...], others: tuple[str, ...], bytes_max: int
+) -> bytes:
+    """Return an encoded call with its `argument_names`, and then its `other_parameters`, as far as they fit."""
+    for field, value in ("argument_names", names), ("other_parameters", others):
+        if value:
+            ending = _last_field(field, value)
+            if len(body) - 1 + len(ending) > bytes_max:
+                break
+            body = body[:-1] + ending
+    return body
+
+
+def without_names(body: bytes, names: tuple[str, ...], others: tuple[str, ...]) -> bytes:
+    """Undo `with_names`, if it has added these."""
+    ending = with_names(b"}", names, others, len(body))
+    return body.removesuffix(ending) + b"}" if body.endswith(ending) else body
 
 
 @lru_cache(4096)
-def _names_field(names: tuple[str, ...]) -> bytes:
-    return f',"argument_names":{_ENCODER.encode(names)}}}'.encode()
+def _last_field(field: str, names: tuple[str, ...]) -> bytes:
+    return f',"{field}":{_ENCODER.encode(names)}}}'.encode()
+
+
+def other_parameters(call: Call) -> tuple[str, ...]:
+    """Return the call's `other_parameters`, if they are well formed."""
+    names = call.other_parameters
+    is_valid = isinstance(names, list) and all(isinstance(name, str) for name in names)
+    return tuple(names) if is_valid else ()
 
 
 def joint_digest(digests: Iterable[str]) -> str:

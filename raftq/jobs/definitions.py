@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
-from functools import cached_property, lru_cache
+from functools import cached_property
 from types import NoneType
 from typing import Any, Final
 
@@ -21,19 +21,16 @@ from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
 from raftq.endings import REJECTED
 from raftq.errors import InvalidArgument, InvalidCall
-from raftq.jobs.core.arguments import misfit_before_call, misfit_of_order
+from raftq.jobs.core.arguments import CallVerdict, judge_call, misfit_before_call
 from raftq.jobs.core.attempts import EXPIRES
-from raftq.jobs.core.binding import argument_hints, result_hint
+from raftq.jobs.core.binding import result_hint
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.settings import RESULTS_LOG, Settings, has_own_order
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.template_fields import determines
-from raftq.jobs.core.typed_calls import read_arguments, write_arguments
+from raftq.jobs.core.typed_calls import fill_template, types_digest, write_arguments
 from raftq.jobs.core.workload import TaskSchedule
 from raftq.jobs.values.hints import TypeHint
-from raftq.jobs.values.kinds import TYPED, kind_of
-from raftq.jobs.values.shapes import shape_digest
-from raftq.jobs.values.templates import format_typed
 from raftq.jobs.values.value_free import with_value_free
 from raftq.reserved_names import APPLICATION_LABEL
 from raftq.text.parsing import Duration
@@ -148,9 +145,12 @@ class TaskDefinition(DeclaredTask):
         error_class = status.error.partition(":")[0]
         return error_class not in _names_with_subclasses(self.reject_on)
 
+    def other_parameters(self, call: Call) -> tuple[str, ...]:
+        return () if self.is_remote else super().other_parameters(call)
+
     def types_digest(self, call: Call) -> str:
         """Return a digest of the types that this version of the task gives the call's arguments."""
-        return _types_digest(self.function, len(call.args), tuple(call.kwargs))
+        return types_digest(self.function, len(call.args), tuple(call.kwargs))
 
     def written(self, call: Call, failed: "TaskDefinition | None") -> Call:
         """Return the call with JSON arguments, for its message. Raises: InvalidCall if no worker could run it."""
@@ -166,10 +166,7 @@ class TaskDefinition(DeclaredTask):
     def _format(
         self, template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]
     ) -> str:
-        """Fill in a template. Only a typed argument changes the format: plain keys are equal in every release."""
-        if kind_of(arguments) == TYPED:  # Some argument is not plain JSON.
-            return format_typed(template, numbered, named)
-        return template.format(*numbered, **named)
+        return fill_template(template, numbered, named, arguments)
 
     def schedule(self, settings: Settings) -> TaskSchedule | None:
         """Build the task's schedule, or return None if it has none. Raises: InvalidArgument."""
@@ -314,14 +311,16 @@ class TaskRegistry:
             advice = f"did you mean {close[0]!r}? Otherwise {advice}"
         return f"{name[:_NAME_LENGTH_MAX]!r} is not declared in this worker; {advice}"
 
+    def judge(self, call: Call, is_encrypted: Callable[[], bool] = lambda: False) -> CallVerdict:
+        """Return what a worker does with a known task's call."""
+        task = self._tasks[call.task]
+        failed = self.get(call.annotated_by or "")
+        annotated = [task.function] if failed is None else [task.function, failed.function]
+        return judge_call(task, call, annotated=annotated, is_encrypted=is_encrypted)
+
     def read(self, call: Call) -> Call:
         """Return a known task's call with the arguments that its sender meant. Raises: InvalidCall."""
-        if call.argument_names and (problem := misfit_of_order(self._tasks[call.task], call)):
-            raise with_value_free(InvalidCall(problem), problem)
-        if not call.typed_arguments and not call.hinted_arguments:
-            return call
-        tasks = [self._tasks[call.task], self.get(call.annotated_by or "")]
-        return read_arguments(call, [task.function for task in tasks if task is not None])
+        return self.judge(call).accepted_call()
 
     def keeps_result(self, call: Call) -> bool:
         task = self.get(call.task)
@@ -348,16 +347,6 @@ class TaskRegistry:
             options["dedup_window"] = max([options["dedup_window"], *windows])
         labels = {**(options.get("labels") or {}), APPLICATION_LABEL: settings.queue_prefix}
         return options | {"labels": labels}
-
-
-@lru_cache(1024)
-def _types_digest(function: Callable[..., Any], positional: int, keywords: tuple[str, ...]) -> str:
-    labeled = {
-        f"{place} {number}": hint
-        for place, hints in argument_hints(function, positional, keywords).items()
-        for number, hint in enumerate(hints)
-    }
-    return shape_digest(labeled)
 
 
 def _names_with_subclasses(classes: Sequence[type]) -> Iterator[str]:

@@ -11,17 +11,15 @@ from typing import Any, Final
 from raftq.calls.format import Call
 from raftq.client.client import BaseClient
 from raftq.client.results import QueueDescription, QueueSummary
-from raftq.errors import InvalidCall
 from raftq.jobs.abandoned import QueueOwnership, find_abandoned_queues, jobs_application, package_of
 from raftq.jobs.absorbing import own_queue_advice
 from raftq.jobs.checking.deployment import Deployment, Incompatibility, WorkerPermission
-from raftq.jobs.checking.signatures import changed_arguments, renamed_parameter, signature_misfit
-from raftq.jobs.checking.undescribed import undescribed_class
+from raftq.jobs.checking.verdicts import incompatibility_of
 from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.settings import RESULTS_LOG
-from raftq.jobs.definitions import OnFailure, TaskRegistry, promises_result
+from raftq.jobs.core.typed_calls import undescribed_class
+from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry, promises_result
 from raftq.jobs.on_failure import on_failure_problem
-from raftq.jobs.values.value_free import describe_without_values
 from raftq.jobs.worker_plan import WorkerPlan, shared_keys
 
 _GONE: Final = Incompatibility(
@@ -48,6 +46,19 @@ def _undeclared(queue_name: str) -> Incompatibility:
         "undeclared_queue",
         f"its queue {queue_name[:80]!r} is not declared, so no worker would send it",
         "Name that queue in Jobs(queues=...) and give it a worker, until those flows have ended",
+    )
+
+
+def _undescribed(task: TaskDefinition, call: Call) -> Incompatibility | None:
+    name = undescribed_class(call, task.function)
+    if name is None:
+        return None
+    return Incompatibility(
+        "unchecked",
+        "arguments",
+        f"its sender, such as one of raftq 0.7.0, has not described {name}, "
+        "so a change of that class could give the job a wrong value",
+        "Do not renumber an enum or reorder a named tuple until those jobs have run",
     )
 
 
@@ -88,14 +99,7 @@ class JobsDeployment(Deployment):
         task = self.tasks.get(call.task)
         if task is None:
             return self._unknown(queue_name, call.task)
-        if misfit := signature_misfit(task, call):
-            return misfit
-        try:
-            self.tasks.read(call)
-        except InvalidCall as error:
-            misfit = changed_arguments(str(error))
-            return misfit._replace(value_free_reason=describe_without_values(error))
-        return renamed_parameter(task, call) or undescribed_class(task, call)
+        return incompatibility_of(task, self.tasks.judge(call)) or _undescribed(task, call)
 
     def flow_queues(self) -> list[str]:
         return sorted(self._declared_queues)

@@ -19,7 +19,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftq.backoff import Backoff
-from raftq.calls.format import Call, encode
+from raftq.calls.format import Call, encode, other_parameters
 from raftq.calls.seen import argument_names
 from raftq.client.client import BaseClient
 from raftq.client.encryption import OVERHEAD_BYTES
@@ -148,6 +148,7 @@ def failure_call(
         dedup_id=None,
         acks="quorum",
         argument_names=tuple(argument_names(call)) if is_reordered else other.argument_names(copy),
+        other_parameters=other_parameters(call) if is_reordered else other.other_parameters(copy),
     )
 
 

@@ -212,6 +212,7 @@ class Task(Generic[Arguments, Result]):
             headers=trace_headers(),
             failure_bytes=failure_bytes,
             argument_names=task.argument_names(call),
+            other_parameters=task.other_parameters(call),
             # Without a key, it then waits for no other job in an ordered queue.
             may_get_own_key=True,
             dedup_id=call.dedup_id,

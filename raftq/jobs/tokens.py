@@ -18,13 +18,21 @@ from raftq.calls.format import Call
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
 from raftq.errors import Conflict
-from raftq.jobs.absorbing import UniqueCallProperties
-from raftq.jobs.core.arguments import misfit_before_call, misfit_of_order
+from raftq.jobs.absorbing import QueueRules, UniqueCallProperties
+from raftq.jobs.core.arguments import judge_call
 from raftq.jobs.definitions import TaskDefinition
-from raftq.reserved_names import UNIQUE_NAMES_HEADER, UNIQUE_TERMS_HEADER, UNIQUE_TYPES_HEADER
+from raftq.reserved_names import (
+    UNIQUE_NAMES_HEADER,
+    UNIQUE_PARAMETERS_HEADER,
+    UNIQUE_TERMS_HEADER,
+    UNIQUE_TYPES_HEADER,
+)
 from raftq.task_groups import together
 
 _LAYOUT_BYTES_MAX: Final = 4_096
+_OTHERS_BYTES_MAX: Final = 512
+_WITHHELD: Final = ("?",)
+"""Replaces `other_parameters` that are long, or of an encrypted task: headers are stored in the clear."""
 
 
 class UniqueToken(NamedTuple):
@@ -40,6 +48,7 @@ class UniqueToken(NamedTuple):
     """A digest of the arguments' annotations; "" for plain JSON, or if the sender did not note them."""
     argument_names: tuple[str, ...]
     """The names of the first positional arguments, if the sender has noted them."""
+    other_parameters: tuple[str, ...]
 
     def fits(self, task: TaskDefinition, new_call: Call) -> bool:
         """Return whether this version of the task could run the token's job."""
@@ -53,8 +62,12 @@ class UniqueToken(NamedTuple):
             args=[None] * positional,
             kwargs=dict.fromkeys(names),
             argument_names=list(self.argument_names),
+            other_parameters=list(self.other_parameters),
         )
-        if misfit_before_call(task, call, may_lack_arguments=False) or misfit_of_order(task, call):
+        if judge_call(task, call).wait_reason:
+            return False
+        # Only the withheld names could tell whether the job waits.
+        if self.other_parameters == _WITHHELD and self.argument_names != task.argument_names(call):
             return False
         if not self.types:
             return not _has_classes(new_call)
@@ -62,16 +75,18 @@ class UniqueToken(NamedTuple):
 
 
 def new_token(
-    call: Call, terms: UniqueCallProperties, task: TaskDefinition, now: float
+    call: Call, terms: UniqueCallProperties, task: TaskDefinition, queue: QueueRules, now: float
 ) -> UniqueToken:
     """Return the token for a job of this call."""
     assert call.id is not None
     layout = json.dumps([len(call.args), list(call.kwargs)])
     if len(layout) > _LAYOUT_BYTES_MAX:
         layout = ""
-    return UniqueToken(
-        call.id, now, layout, terms, _types_of(call, task), task.argument_names(call)
-    )
+    others = task.other_parameters(call)
+    if others and (queue.is_encrypted or len(" ".join(others).encode()) > _OTHERS_BYTES_MAX):
+        others = _WITHHELD
+    types = _types_of(call, task)
+    return UniqueToken(call.id, now, layout, terms, types, task.argument_names(call), others)
 
 
 def _types_of(call: Call, task: TaskDefinition) -> str:
@@ -163,6 +178,7 @@ def _headers_of(token: UniqueToken) -> dict[str, str]:
         UNIQUE_TERMS_HEADER: msgspec.json.encode(token.terms).decode(),
         UNIQUE_TYPES_HEADER: token.types,
         UNIQUE_NAMES_HEADER: " ".join(token.argument_names),
+        UNIQUE_PARAMETERS_HEADER: " ".join(token.other_parameters),
     }
 
 
@@ -174,4 +190,5 @@ def _token_in(message: BaseMessage) -> UniqueToken:
     )
     types = str(message.headers.get(UNIQUE_TYPES_HEADER, ""))
     names = str(message.headers.get(UNIQUE_NAMES_HEADER, "")).split()
-    return UniqueToken(text, message.timestamp, layout, terms, types, tuple(names))
+    others = str(message.headers.get(UNIQUE_PARAMETERS_HEADER, "")).split()
+    return UniqueToken(text, message.timestamp, layout, terms, types, tuple(names), tuple(others))

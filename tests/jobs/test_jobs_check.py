@@ -126,6 +126,9 @@ def test_a_removed_parameter_does_not_pass_for_a_renamed_one(create):
     declare(create(), function=lambda user, notify, force=False: None).enqueue(7, "yes")
     jobs = create()
     declare(jobs, function=lambda user, force=False: None)
+    assert names(jobs.check()) == ["arguments"]
+    jobs = create()
+    declare(jobs, function=lambda user, tell, force=False: None)
     assert names(jobs.check(), "unchecked") == ["arguments"]
 
 

@@ -176,15 +176,6 @@ def test_an_on_failure_whose_key_has_failed_does_not_run_with_swapped_arguments(
     assert payers == []
 
 
-def test_a_job_runs_if_its_renamed_parameter_stays_as_an_alias(create):
-    declare(create()).enqueue("acme")
-    jobs = create()
-    tenants = []
-    jobs.task(name="task")(lambda tenant=None, account=None: tenants.append(tenant))
-    jobs.worker(burst=True).run()
-    assert tenants == ["acme"]
-
-
 def test_a_worker_warns_of_a_queue_that_refuses_a_unique_task(jobs, client, prefix, caplog):
     client.create_queue(f"{prefix}default", priorities=10)
     declare(jobs, unique="{account}")

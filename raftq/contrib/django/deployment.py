@@ -21,7 +21,8 @@ from raftq.contrib.django.queues import outbox_problem
 from raftq.jobs.abandoned import QueueOwnership, find_abandoned_queues, package_of
 from raftq.jobs.checking.backlog import Backlog
 from raftq.jobs.checking.deployment import Deployment, Incompatibility, WorkerPermission
-from raftq.jobs.checking.signatures import renamed_parameter, signature_misfit
+from raftq.jobs.checking.verdicts import incompatibility_of
+from raftq.jobs.core.arguments import judge_call
 from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.worker.logs import describe
@@ -59,7 +60,7 @@ class DjangoDeployment(Deployment):
         found = self._tasks[call.task]
         if isinstance(found, Incompatibility):
             return found
-        return signature_misfit(found, call) or renamed_parameter(found, call)
+        return incompatibility_of(found, judge_call(found, call))
 
     def _find(self, path: str) -> DeclaredTask | Incompatibility:
         try:

@@ -65,6 +65,9 @@ class OutgoingTask:
         self._headers = trace_headers()
         self._record = results.prepare(result, self.call)  # For `get_result`, if it is on.
 
+    def body_for_outbox(self) -> bytes:
+        return self._cluster.body_for_outbox(self.result.task.queue_name, self.call, self.body)
+
     def check(self) -> None:
         """Refuse now what `send` would refuse after the commit. Raises: RaftqError."""
         now_us = int(to_seconds(self.result.enqueued_at) * SECOND_US)

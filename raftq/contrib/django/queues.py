@@ -12,7 +12,9 @@ from typing import Any, Final
 
 from django.apps import apps
 
-from raftq.calls.format import Call
+from raftq.calls.format import Call, other_parameters, with_names, without_names
+from raftq.calls.seen import argument_names
+from raftq.client.encryption import MARKED_OVERHEAD_BYTES
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.contrib.django.declared import (
@@ -33,9 +35,10 @@ from raftq.jobs.core.queues import (
     is_ordered_by_key,
 )
 from raftq.jobs.core.result_log import ResultLog
+from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.queue_options import OPTIONS
 from raftq.text.commands import queue_command
-from raftq.text.parsing import parse_duration
+from raftq.text.parsing import parse_duration, parse_size
 
 log: Final = logging.getLogger("raftq.django")
 
@@ -82,8 +85,9 @@ class BackendQueues:
         """
         dedup_id = call.dedup_id or (call.id if is_repeatable else None)
         acks = "quorum" if is_repeatable else None
-        task = imported_task(call.task)
-        names = () if task is None else self._options.declaration(task).argument_names(call)
+        names, others = self._names_in(call)
+        # A row of the outbox has them already. They must not make it too large for the queue as it is now.
+        body = without_names(body, names, others)
 
         def send_once() -> Receipt:
             if is_repeatable:
@@ -99,6 +103,7 @@ class BackendQueues:
                 acks=acks,
                 headers=headers,
                 argument_names=names,
+                other_parameters=others,
             )
             return self.thread.run(self.queues.send_once(outgoing))
 
@@ -108,6 +113,22 @@ class BackendQueues:
             if not deserves_second_try(error):  # It does if the cached queue may be outdated.
                 raise
         return send_once()
+
+    def body_for_outbox(self, queue_name: str, call: Call, body: bytes) -> bytes:
+        """Add the names of parameters now, because the relay may run another version of the task."""
+        limit = parse_size(
+            self._known(queue_name, "max_message_bytes") or DEFAULT_MESSAGE_BYTES,
+            "max_message_bytes",
+        )
+        return with_names(body, *self._names_in(call), limit - MARKED_OVERHEAD_BYTES)
+
+    def _names_in(self, call: Call) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """Return the `argument_names` and `other_parameters` that the call has, or else those of this code."""
+        task = imported_task(call.task)
+        if task is None or call.argument_names or call.other_parameters:
+            return tuple(argument_names(call)), other_parameters(call)
+        declaration = self._options.declaration(task)
+        return declaration.argument_names(call), declaration.other_parameters(call)
 
     def summary(self, queue_name: str) -> QueueSummary:
         """Create the queue if it is missing, and return it as it was last seen."""

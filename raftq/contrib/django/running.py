@@ -33,9 +33,8 @@ from raftq.contrib.django.logs import prepare_logging
 from raftq.contrib.django.shared_loop import is_abandoned, share_running_loop, use_shared_loop
 from raftq.contrib.django.time_limits import call_within
 from raftq.env.threads import run_on_thread
-from raftq.errors import InvalidCall
 from raftq.federation.polled import WorkerClient
-from raftq.jobs.core.arguments import misfit_before_call, misfit_behind, misfit_of_order
+from raftq.jobs.core.arguments import judge_call, misfit_behind
 from raftq.jobs.core.attempts import (
     call_or_reject,
     job_options,
@@ -177,15 +176,13 @@ class TaskHandler(SupervisedHandler):
             self._wait_for_newer_worker(call, message, str(error))
             raise
         declaration = self.backend.settings.declaration(attempt.result.task)
-        reordered = misfit_of_order(declaration, call)
         # Django does not check a call when it is enqueued, so a missing argument is most likely a bug.
-        if problem := reordered or misfit_before_call(declaration, call, may_lack_arguments=True):
-            self._wait_for_newer_worker(call, message, problem)
+        verdict = judge_call(declaration, call, may_lack_arguments=True)
+        if verdict.wait_reason:
+            self._wait_for_newer_worker(call, message, verdict.wait_reason)
         attempt.settlement = job.settlement
         job.attempt = attempt
-        if reordered:
-            raise InvalidCall(reordered)
-        self._run(attempt, call, message)
+        self._run(attempt, verdict.accepted_call(), message)
 
     def _wait_for_newer_worker(self, call: Call, message: BlockingMessage, problem: str) -> None:
         wait_for_newer_worker(call, message, problem, self.backend.settings.unknown_task_timeout)

@@ -6,8 +6,7 @@ deployment  the interface through which `Jobs` and the Django backend describe t
 gather      reads the cluster, and changes nothing
 backlog     groups a queue's jobs by why they could not run
 plans       does the same for the calls that flows (workflows) have yet to make
-signatures  compares a call with the function inside its task's decorators
-undescribed finds the calls that a changed enum or named tuple would alter unnoticed
+verdicts    words a worker's verdict on a call as a finding
 grants      finds the permissions that the worker lacks
 plain_logs  finds the logs that lack the encryption of a queue
 assess      applies the rules, including those that a starting worker applies

@@ -1,7 +1,7 @@
 """The parts of a task queue that `raftq.jobs` and the Django backend share.
 
 task_options   a task's key, dedup id, attempts, backoff and time limits
-arguments      compares a call with its task's signature
+arguments      decides whether this version of a task takes a stored call
 binding        the values that a call gives to the parameters that a template names, and their annotations
 typed_calls    writes and reads the typed arguments of a call; Django has its own rules
 decorators     follows a call's arguments through a task's decorators

@@ -5,14 +5,14 @@ A decorator can make the mapping ambiguous. The functions then return every cand
 because a dedup id that is made from the wrong argument drops other people's jobs.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from inspect import Parameter, unwrap
-from typing import Any
+from typing import Any, NamedTuple
 
-from raftq.jobs.core.decorators import SUPPLIED, CallArguments, innermost_calls
+from raftq.jobs.core.decorators import SUPPLIED, CallArguments, innermost_calls, may_change_keywords
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.worker.loading import signature_of
 
@@ -73,18 +73,17 @@ def argument_hints(
 
 
 @lru_cache(4096)
-def positional_names(
+def parameters_reached(
     function: Callable[..., Any], count: int, keywords: tuple[str, ...], *, takes_context: bool
 ) -> tuple[str, ...]:
-    """Return the parameters that a call's positional arguments reach, up to the first that is in doubt."""
+    """Return the parameter of each positional argument, such as "user" or "*rest", up to the first in doubt."""
     call = _call_of_shape(count, keywords)
     outermost = call.after(SUPPLIED) if takes_context else call
     reached: dict[int | str, set[str]] = {}
     with suppress(TypeError, ValueError):  # The call does not fit, or there is no signature.
         for inner, inner_call in innermost_calls(function, outermost):
             for slot, parameter in _parameters_reached(inner, inner_call):
-                is_collected = parameter.kind in {Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD}
-                reached.setdefault(slot, set()).add("" if is_collected else parameter.name)
+                reached.setdefault(slot, set()).add(_listed_name(parameter))
     names: list[str] = []
     for position in range(count):
         candidates = reached.get(position, set())
@@ -92,6 +91,64 @@ def positional_names(
             break
         names += candidates
     return tuple(names)
+
+
+@lru_cache(1024)
+def parameter_names(function: Callable[..., Any]) -> tuple[str, ...]:
+    """Return the parameters that a positional argument could be meant for, in this or another version."""
+    try:
+        parameters = signature_of(function, follow_wrapped=True).parameters.values()
+    except ValueError:  # Some built-in functions have no signature.
+        return ()
+    return tuple(filter(None, map(_listed_name, parameters)))
+
+
+def _listed_name(parameter: Parameter) -> str:
+    if parameter.kind is Parameter.VAR_KEYWORD:
+        return ""
+    return f"*{parameter.name}" if parameter.kind is Parameter.VAR_POSITIONAL else parameter.name
+
+
+def binding_error(
+    function: Callable[..., Any], positional: int, keywords: Iterable[str], *, is_partial: bool
+) -> str | None:
+    """Return why the function's own signature refuses such a call. A partial call may lack arguments."""
+    try:
+        signature = signature_of(function, follow_wrapped=False)
+        bind = signature.bind_partial if is_partial else signature.bind
+        bind(*[None] * positional, **dict.fromkeys(keywords))
+    except ValueError:  # Some built-in functions have no signature.
+        return None
+    except TypeError as error:
+        return str(error)[:200]
+    return None
+
+
+class InnerRefusal(NamedTuple):
+    """Why a call would fail inside its task's decorators."""
+
+    reason: str
+    is_certain: bool
+
+
+@lru_cache(1024)
+def refusal_inside(
+    function: Callable[..., Any], positional: int, keywords: tuple[str, ...]
+) -> InnerRefusal | None:
+    """Return the refusal, if the function inside takes none of the calls that its decorators may make."""
+    try:
+        errors = [
+            binding_error(inner, len(call.args), call.kwargs, is_partial=False)
+            for inner, call in innermost_calls(function, _call_of_shape(positional, keywords))
+        ]
+    except TypeError as error:
+        return InnerRefusal(f"a decorator does not take this call: {error}", is_certain=True)
+    except ValueError:  # Some built-in functions have no signature.
+        return None
+    if not errors or not all(errors):
+        return None
+    is_certain = len(errors) == 1 and not may_change_keywords(function)
+    return InnerRefusal(f"its function does not take this call: {errors[0]}", is_certain)
 
 
 def result_hint(function: Callable[..., Any]) -> TypeHint:

@@ -1,6 +1,6 @@
 """Follows a call's arguments through a task's decorators, without running them.
 
-`binding.py` and the pre-deploy check use it to learn which parameter each argument of a call reaches.
+`binding.py` uses it to learn which parameter each argument of a call reaches.
 Signatures cannot tell a decorator that passes its arguments on from one that puts a database session
 before them. So this module reads how each wrapper's source calls the function inside. Where that is
 unclear, it returns every plausible call.
@@ -33,6 +33,9 @@ _RUNNERS: Final = frozenset({"partial", "run_in_executor", "submit", "to_thread"
 
 _ADAPTERS: Final = frozenset({"async_to_sync", "atomic", "sync_to_async"})
 """These functions of Django and asgiref take a function, and return one with the same parameters."""
+
+_CHANGING_METHODS: Final = frozenset({"clear", "pop", "setdefault", "update"})
+_CHANGING_INSTRUCTIONS: Final = frozenset({"DELETE_SUBSCR", "STORE_SUBSCR"})
 
 _SUPPLIED_ARGUMENTS_MAX: Final = 4
 _HELPER_DEPTH_MAX: Final = 3
@@ -68,6 +71,18 @@ def innermost_calls(function: Any, call: CallArguments) -> Iterator[tuple[Any, C
         yield from innermost_calls(type(function).__call__, call.after(function))
     else:
         yield function, call
+
+
+def may_change_keywords(function: Any) -> bool:
+    """Whether some wrapper changes a dict, as by `kwargs.pop("tenant")`, or has no code to look at."""
+    if not hasattr(function, "__wrapped__"):
+        return False
+    code = getattr(function, "__code__", None)
+    if code is None or not _CHANGING_METHODS.isdisjoint(code.co_names):
+        return True
+    if any(each.opname in _CHANGING_INSTRUCTIONS for each in dis.get_instructions(code)):
+        return True
+    return may_change_keywords(function.__wrapped__)
 
 
 def _shows_inner_signature(function: Any) -> bool:

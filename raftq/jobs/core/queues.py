@@ -79,7 +79,8 @@ class OutgoingCall(NamedTuple):
     """The size of the largest `on_failure` call that can follow if this job is dead-lettered."""
     headers: dict[str, str] | None = None
     argument_names: tuple[str, ...] = ()
-    """Parameter names for the CLI and UI. They are added to `body` only if it stays within the size limit."""
+    other_parameters: tuple[str, ...] = ()
+    """These two are as in `Call`. They are added to `body` only if it stays within the size limit."""
 
 
 class TaskQueues:
@@ -402,19 +403,21 @@ def check_delay(outgoing: OutgoingCall, queue: str, options: Mapping[str, Any]) 
 def _body_in(queue: QueueSummary, outgoing: OutgoingCall, log: logging.Logger) -> bytes:
     """Return the call's body, dropping optional parts until it fits the queue's size limit.
 
-    The argument names go first. Then the schemas of typed arguments are replaced by a digest, or left out.
+    The names of parameters go first. Then the schemas of typed arguments are replaced by a digest, or left out.
     """
     limit = queue.config.get("max_message_bytes") or DEFAULT_MESSAGE_BYTES
     # Encryption makes a body larger.
     added_bytes = MARKED_OVERHEAD_BYTES if queue.config.get("encrypted") else 0
-    for whole in (with_names(outgoing.body, outgoing.argument_names), outgoing.body):
-        if len(whole) + added_bytes <= limit:
-            return whole
+    bytes_max = limit - added_bytes
+    if len(outgoing.body) <= bytes_max:
+        return with_names(
+            outgoing.body, outgoing.argument_names, outgoing.other_parameters, bytes_max
+        )
     body = shortest_body(outgoing.call, outgoing.body)
     if len(body) > limit or body == outgoing.body:
         return outgoing.body
     guarded = body_with_digest(outgoing.call)
-    if guarded is not None and len(guarded) <= max(len(body), limit - added_bytes):
+    if guarded is not None and len(guarded) <= max(len(body), bytes_max):
         return guarded
     log.warning(
         "a call of %s has no room for the description of its classes, so a deploy that changes "

@@ -18,7 +18,12 @@ from raftq.client.options import check_names, duration_us, shown, text_bytes
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.encoding import checked_key
 from raftq.errors import InvalidArgument
-from raftq.jobs.core.binding import SuppliedArgument, candidate_values, positional_names
+from raftq.jobs.core.binding import (
+    SuppliedArgument,
+    candidate_values,
+    parameter_names,
+    parameters_reached,
+)
 from raftq.jobs.core.template_fields import (
     arguments_in,
     field_values,
@@ -99,13 +104,23 @@ class DeclaredTask:
     def needs_dedup_window(self) -> bool:
         return self.options.dedup_id is not None
 
-    def argument_names(self, call: Call) -> tuple[str, ...]:
-        """Return the names of the call's first positional arguments."""
-        if not call.args:
-            return ()
-        return positional_names(
+    def parameters_reached(self, call: Call) -> tuple[str, ...]:
+        """Return the parameter of each positional argument, such as "user" or "*rest", up to the first in doubt."""
+        return parameters_reached(
             self.function, len(call.args), tuple(call.kwargs), takes_context=self.takes_context
         )
+
+    def argument_names(self, call: Call) -> tuple[str, ...]:
+        """Return the `argument_names` that this task sends with the call."""
+        return tuple(name for name in self.parameters_reached(call) if not name.startswith("*"))
+
+    def other_parameters(self, call: Call) -> tuple[str, ...]:
+        """Return the `other_parameters` that this task sends with the call; none if an argument is in doubt."""
+        reached = self.parameters_reached(call)
+        if not call.args or len(reached) < len(call.args):
+            return ()
+        names = parameter_names(self.function)
+        return tuple(name for name in names if name.startswith("*") or name not in reached)
 
     def check_templates(self) -> None:
         """Refuse a template that names an argument which the task does not take. Raises: InvalidArgument."""

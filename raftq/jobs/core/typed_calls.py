@@ -9,6 +9,7 @@ single values.
 import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import msgspec
@@ -16,14 +17,15 @@ from msgspec.structs import replace
 
 from raftq.calls.format import Call, joint_digest
 from raftq.errors import InvalidCall
-from raftq.jobs.core.binding import argument_hints, positional_names
+from raftq.jobs.core.binding import argument_hints, parameters_reached
 from raftq.jobs.values.comparing import check_no_field_dropped, check_same, check_without_annotation
 from raftq.jobs.values.hints import TypeHint
 from raftq.jobs.values.kinds import HINTED, PLAIN, TYPED, kind_of
 from raftq.jobs.values.reading import read, read_unvalidated
 from raftq.jobs.values.refusals import UNDESCRIBED, Misfit, advice_for
 from raftq.jobs.values.sent_shapes import inferred_shape, remote_shape, shape_to_send
-from raftq.jobs.values.shapes import Shape, local_shape, telling_hints
+from raftq.jobs.values.shapes import Shape, local_shape, shape_digest, telling_hints
+from raftq.jobs.values.templates import format_typed
 from raftq.jobs.values.translating import is_unchanged, read_changed
 from raftq.jobs.values.value_free import class_names, value_free_text, with_value_free
 from raftq.jobs.values.writing import write, write_all_fields
@@ -67,7 +69,7 @@ class _Argument(NamedTuple):
         if isinstance(slot, str) or not self.functions:
             return classes
         shape = len(call.args), tuple(call.kwargs)
-        names = positional_names(self.functions[0], *shape, takes_context=False)
+        names = parameters_reached(self.functions[0], *shape, takes_context=False)
         return f"{names[slot]}: {classes}" if slot < len(names) else classes
 
 
@@ -134,6 +136,38 @@ def read_arguments(call: Call, functions: _Functions) -> Call:
             argument = _Argument(call, slot, functions)
             raise argument.refusal(InvalidCall, "does not fit", error) from None
     return _with_values(call, values)
+
+
+def undescribed_class(call: Call, function: Callable[..., Any]) -> str | None:
+    """Return a class that the call needs by its numbers or positions, if the call has no shapes to name them."""
+    if call.shapes or call.types:
+        return None
+    for slot in [*(call.typed_arguments or ()), *(call.hinted_arguments or ())]:
+        for node in local_shape(_hints([function], call, slot), is_extended=False).shape.nodes:
+            has_numbers = any(isinstance(each, int) for each in node.members.values())
+            if has_numbers or node.kind == "NamedTuple":
+                return node.name
+    return None
+
+
+@lru_cache(1024)
+def types_digest(function: Callable[..., Any], positional: int, keywords: tuple[str, ...]) -> str:
+    """Return a digest of the types that the function gives the arguments of such a call."""
+    labeled = {
+        f"{place} {number}": hint
+        for place, hints in argument_hints(function, positional, keywords).items()
+        for number, hint in enumerate(hints)
+    }
+    return shape_digest(labeled)
+
+
+def fill_template(
+    template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]
+) -> str:
+    """Fill in a template. Only a typed argument changes the format: plain keys are equal in every release."""
+    if kind_of(arguments) == TYPED:  # Some argument is not plain JSON.
+        return format_typed(template, numbered, named)
+    return template.format(*numbered, **named)
 
 
 def _own_digest(functions: _Functions, call: Call, slots: Sequence[_Slot]) -> str:

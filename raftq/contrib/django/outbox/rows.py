@@ -67,7 +67,7 @@ class OutboxRows:
             backend=self._backend,
             queue_name=outgoing.result.task.queue_name,
             key=outgoing.key,
-            body=outgoing.body,
+            body=outgoing.body_for_outbox(),
             created_at=outgoing.result.enqueued_at,
             relay_at=Now() + timedelta(seconds=relay_after_seconds),
         )

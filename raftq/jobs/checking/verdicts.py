@@ -1,0 +1,48 @@
+"""Words a worker's verdict on a call for the pre-deploy check (`--check`), which never calls the task.
+
+A job that a worker would not run is a problem. One that it would run is unchecked if its meaning is in doubt.
+"""
+
+from typing import Final
+
+from raftq.calls.format import Call
+from raftq.jobs.checking.deployment import Incompatibility
+from raftq.jobs.core.arguments import CallVerdict, changed_parameters
+from raftq.jobs.core.binding import refusal_inside
+from raftq.jobs.core.task_options import DeclaredTask
+from raftq.jobs.values.value_free import describe_without_values
+
+_KEEP_ARGUMENTS: Final = (
+    "Keep the old task until those jobs have run, and give the changed one a new name. "
+    "Or add parameters only at the end, with defaults"
+)
+
+
+def incompatibility_of(task: DeclaredTask, verdict: CallVerdict) -> Incompatibility | None:
+    """Return why the job would wait or fail, or else what is in doubt."""
+    call, wait_reason, refusal = verdict
+    if wait_reason or refusal:
+        reason = wait_reason or str(refusal)
+        value_free = describe_without_values(refusal) if refusal and reason == str(refusal) else ""
+        return Incompatibility("problem", "arguments", reason, _KEEP_ARGUMENTS, value_free)
+    return _behind_decorators(task, call) or _renamed_parameter(task, call)
+
+
+def _behind_decorators(task: DeclaredTask, call: Call) -> Incompatibility | None:
+    """Foresee what a worker learns only by making the call. A guess fails no deploy."""
+    found = refusal_inside(task.function, len(call.args) + task.takes_context, tuple(call.kwargs))
+    if found is None:
+        return None
+    if found.is_certain:
+        return Incompatibility("problem", "arguments", found.reason, _KEEP_ARGUMENTS)
+    reason = f"unless a decorator changes the arguments, {found.reason}"
+    return Incompatibility("unchecked", "arguments", reason)
+
+
+def _renamed_parameter(task: DeclaredTask, call: Call) -> Incompatibility | None:
+    """A new name does no harm, but no call can tell it from a parameter that has replaced another."""
+    for change in changed_parameters(task, call):
+        if not any(name.startswith("*") for name in change):
+            remedy = "Unless that is its new name, keep the old parameter until those jobs have run"
+            return Incompatibility("unchecked", "arguments", str(change), remedy)
+    return None
