@@ -38,6 +38,7 @@ class PlannedCall(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     delay: _Seconds | None = None
     expires: _Seconds | None = None
     argument_names: tuple[str, ...] = ()
+    other_parameters: tuple[str, ...] = ()
 
     @property
     def call(self) -> Call:

@@ -8,12 +8,13 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftq.calls.flows.plan import CALLS_MAX, PlannedCall
+from raftq.calls.flows.plan import CALLS_MAX, FlowPlan, PlannedCall, encode_plan
 from raftq.calls.format import Call, InFlow, encode
 from raftq.env import ambient
 from raftq.errors import InvalidArgument
 from raftq.jobs.core.queues import OutgoingCall, check_delay
 from raftq.jobs.definitions import KEEP_RESULT, TaskDefinition
+from raftq.jobs.on_failure import call_bytes_max
 from raftq.jobs.sizes import check_call_size
 from raftq.text.commands import queue_command
 from raftq.text.parsing import parse_duration
@@ -65,7 +66,23 @@ def planned(outgoing: OutgoingCall) -> PlannedCall:
         delay=outgoing.delay,
         expires=outgoing.expires,
         argument_names=outgoing.argument_names,
+        other_parameters=outgoing.other_parameters,
     )
+
+
+def shortest(call: PlannedCall) -> PlannedCall:
+    """Return the call without the part that a plan stores only if it has room."""
+    return replace(call, other_parameters=())
+
+
+def plan_body(call: Call, plan: FlowPlan, options: Mapping[str, Any]) -> bytes:
+    """Encode the message of a flow for a queue with these options."""
+    body = encode_plan(call, plan)
+    if len(body) <= call_bytes_max(options):
+        return body
+    on_failure = plan.on_failure and shortest(plan.on_failure)
+    calls = [shortest(each) for each in plan.calls]
+    return encode_plan(call, replace(plan, calls=calls, on_failure=on_failure))
 
 
 def _keeping_result(call: Call) -> Call:
@@ -91,5 +108,6 @@ def outgoing_of(
         expires=planned_call.expires,
         headers=headers,
         argument_names=planned_call.argument_names,
+        other_parameters=planned_call.other_parameters,
         acks="quorum",
     )

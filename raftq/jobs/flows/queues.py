@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftq.calls.flows.plan import FLOW_TASK, FlowPlan, encode_plan
+from raftq.calls.flows.plan import FLOW_TASK, FlowPlan
 from raftq.calls.format import Call
 from raftq.calls.job_logs import ApplicationInfo, lend_key
 from raftq.calls.log_encryption import has_encrypted_log, has_encrypted_sibling, must_encrypt
@@ -35,7 +35,7 @@ from raftq.jobs.core.log_access import CachedPermission
 from raftq.jobs.core.queues import NewLog, TaskQueues, deserves_second_try, provide_log
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import KEEP_RESULT, TaskRegistry
-from raftq.jobs.flows.planning import lacks_window
+from raftq.jobs.flows.planning import lacks_window, plan_body
 from raftq.limits import MAX_MESSAGE_BYTES
 from raftq.text.commands import queue_command
 
@@ -121,7 +121,9 @@ class FlowSender:
         elif encrypted:
             raise unencrypted(flows.name, self._application.prefix + encrypted[0])
         plan = replace(plan, encrypted_queues=encrypted, journal_id=self._journal_id)
-        return await self._client.send(flows.name, encode_plan(call, plan), acks="quorum")
+        return await self._client.send(
+            flows.name, plan_body(call, plan, flows.config), acks="quorum"
+        )
 
     async def _check_members(self, plan: FlowPlan) -> tuple[str, ...]:
         """Create the members' queues, and return the names of the encrypted ones."""
