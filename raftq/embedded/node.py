@@ -72,6 +72,7 @@ class Node(Lifecycle[BlockingNode]):
             A node that has joined also starts while that URL is unreachable.
         seeds: The host names of all nodes, as `[NAME=]HOST[:PEERPORT]`, in place of `members` and
             `join`. The node bootstraps their cluster, joins it, or replaces its own lost data directory.
+            With data, even a single node's, it moves to its listed address, and empty nodes join it.
         replication_factor: Replicas of each queue group in a new cluster: 1, 3 (the default) or 5.
             The node warns if this, `groups` or `admin_password` is given and its cluster differs.
         run_in: "loop" (the default of `async with`) shares your event loop, "thread" (the default

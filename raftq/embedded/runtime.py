@@ -169,6 +169,7 @@ class LoopRuntime:
             ),
             advertise=parse_advertised(advertise, "--advertise") if advertise else None,
             peer_listen=parse_address(peer_listen) if peer_listen else None,
+            has_seeds=options.seeds is not None,
             groups=options.groups,
             buffer_bytes=buffer_share(options.buffer_memory, processes=1),
             ballast_bytes=BALLAST_BYTES,  # A spare file, which the node deletes on a full disk.
@@ -301,10 +302,10 @@ class LoopRuntime:
             self._node.host.bootstrap_state.check_members(self._expected_members)
             if config.is_joining:
                 await self._node.join.run(self._node.start, self._send_join)
+            elif config.has_seeds:
+                await self._node.join.run_with_seeds(self._node.start, self._seed_client)
             else:
                 await self._node.start()
-            if self._options.seeds is not None:
-                self._node.join.discover(self._seed_client)
             if self._tls and (own := self._node.identity.member(config.name)):
                 advertised = self._node.context.advertised_address()
                 self._tls.expect_hosts(client=advertised.host, peer=own.host)
@@ -392,7 +393,10 @@ class LoopRuntime:
         return is_restarting or (self._node is not None and not self._node.stopped)
 
     def not_ready(self) -> list[str]:
-        return not_ready(self.server)
+        reasons = not_ready(self.server)
+        if remedy := self.server.host.bootstrap_state.remedy():
+            reasons.append(remedy)
+        return reasons
 
     async def failed(self) -> BaseException:
         assert self._failed is not None, "the node has not been started"

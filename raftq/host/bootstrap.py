@@ -34,7 +34,7 @@ from raftq.host.roster import adoption
 from raftq.ids import ClusterId, NodeIncarnation
 from raftq.observability.logs import logger
 from raftq.process_names import further_processes
-from raftq.text.commands import quoted, raftq_command
+from raftq.text.commands import raftq_command
 from raftq.text.plurals import counted
 from raftq.wire import cbor
 
@@ -93,10 +93,7 @@ class Bootstrap:
     def warnings(self) -> list[str]:
         """Configuration problems that do not keep the node from serving."""
         if self.seeds:
-            return [
-                *self.moved_seeds({seed.name for seed in self.seeds}),
-                *self._unlisted_members(),
-            ]
+            return [*self._moved_seeds(), *self._unlisted_members()]
         members = self._members_to_list(self._configured)
         stored = _format_members({m.name: f"{m.host}:{m.port}" for m in members})
         configured = _format_members(self._configured)
@@ -111,17 +108,32 @@ class Bootstrap:
         )
         return [warning]
 
+    def remedy(self) -> str | None:
+        """Say what to do if the configured members may never become one cluster."""
+        identity = self.identity
+        others = sorted(self._configured.keys() - {identity.name})
+        grow = "give every node --seeds in place of --cluster, and the empty ones join it"
+        if others and identity.state == "empty":
+            return f"--cluster needs all its nodes to be empty; if one has a cluster's data, {grow}"
+        has_always_been_alone = len(identity.members) == 1 and not identity.removed
+        if others and has_always_been_alone:
+            return (
+                f"the data directory of node {identity.name!r} is a cluster of one node, to which "
+                f"--cluster cannot add {', '.join(others)}; {grow}"
+            )
+        return None
+
     def _members_to_list(self, listed: Collection[str]) -> list[Member]:
         """Return the members that a configured list should name: all but a listed node's extra --processes."""
         hosts = {member.name: member.host for member in self.identity.members}
         implied = {name for first in listed for name in further_processes(first, hosts)}
         return [m for m in self.identity.members if m.name in listed or m.name not in implied]
 
-    def moved_seeds(self, names: Collection[str]) -> list[str]:
-        """Warn of each of these members that --seeds lists at another address than the stored one."""
+    def _moved_seeds(self) -> list[str]:
+        """Warn of each member that --seeds lists at another address than the stored one."""
         warnings = []
         for seed in self.seeds:
-            member = self.identity.member(seed.name) if seed.name in names else None
+            member = self.identity.member(seed.name)
             if member is None or (member.host.lower(), member.port) == (
                 seed.host.lower(),
                 seed.port,
@@ -130,9 +142,8 @@ class Bootstrap:
             given = str(Address(seed.host, seed.port))
             warnings.append(
                 f"the member {member.name} has the peer address {Address(member.host, member.port)}, but node "
-                f"{self.identity.name!r} was given {given} for it, and with --seeds that moves no member; "
-                f"give the stored address, or start {member.name} once without --seeds, and with: "
-                f"--peer-advertise {quoted(given)}"
+                f"{self.identity.name!r} was given {given} for it. A member moves to the address in its "
+                "own --seeds once it reaches a quorum, so give every node the same list"
             )
         return warnings
 

@@ -178,6 +178,10 @@ class Host:
         self.bootstrap_state.begin()
         self.levels.advance()
 
+    def refuse_to_run(self, error: ClusterMismatch) -> None:
+        """Stop the node, because its data directory does not belong with the other nodes."""
+        self._failed(error)
+
     def warnings(self) -> list[str]:
         """Problems with members that do not keep this node from serving."""
         # A rival is a second cluster that this node has founded by mistake.

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal
 
+from raftq import levels
 from raftq.env import Environment
 from raftq.env.network import Address, is_wildcard, own_host
 from raftq.host import Group, Host, Member
@@ -45,6 +46,8 @@ class NodeConfig:
     """Replaces the peer address that the cluster has stored for this node."""
     is_joining: bool = False
     """An empty data directory waits to be added to a cluster instead of bootstrapping one."""
+    has_seeds: bool = False
+    """`members` are seeds: they say where each node is now, whatever the cluster has stored."""
     replication_factor: Literal[1, 3, 5] = 3
     """Applies to a new cluster only."""
     max_feature_level: int = FEATURE_LEVEL
@@ -103,9 +106,12 @@ class NodeContext:
 
     def peer_address(self) -> Address:
         """What the other nodes should dial."""
-        own = self.host.identity.member(self.config.name)
+        config, identity = self.config, self.host.identity
+        own = identity.member(config.name)
+        if config.has_seeds and levels.SCALING.at(identity.level):
+            own = next(seed for seed in config.members if seed.name == config.name)
         assert own is not None, "a node is one of its members"
-        return self.config.new_peer_address or Address(own.host, own.port)
+        return config.new_peer_address or Address(own.host, own.port)
 
     def peer_listen(self) -> Address:
         """Where the peer port is bound."""

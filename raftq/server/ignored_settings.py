@@ -218,8 +218,6 @@ class IgnoredSettings:
             self._watching = self._calls.spawn(self._watch())
 
     async def _watch(self) -> None:
-        # This cannot wait for a quorum, because the wrong address may be what keeps the node from one.
-        self._log_new(self._context.host.bootstrap_state.moved_seeds({self._context.config.name}))
         while not await self._confirmation.confirmed():  # noqa: ASYNC110 - it waits for a quorum.
             await asyncio.sleep(_CHECK_SECONDS)
         self._is_current = True

@@ -98,7 +98,7 @@ def test_a_password_for_a_cluster_without_the_user_admin(tmp_path):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")
-def test_a_node_that_its_changed_seeds_cut_off_is_told_how_to_move(tmp_path):
+def test_a_node_moves_to_the_address_in_its_changed_seeds(tmp_path):
     with ExitStack() as stack:
         hosts = ["127.0.0.1"] * 3 + ["127.0.0.2"]
         sockets = [stack.enter_context(socket.create_server((host, 0))) for host in hosts]
@@ -114,12 +114,5 @@ def test_a_node_that_its_changed_seeds_cut_off_is_told_how_to_move(tmp_path):
     with first(f"--seeds=n1={old},n2={peer}") as url, second() as node:
         node.ready()
 
-    with first(f"--seeds=n1={new},n2={peer}"):  # Alone, it has no quorum.
-        until(lambda: "setting is ignored" in (tmp_path / "log").read_text())
-    lines = (tmp_path / "log").read_text().splitlines()
-    [warning] = [json.loads(each)["reason"] for each in lines if "setting is ignored" in each]
-    assert "cluster remove" not in warning
-
-    options = warning.partition("and with: ")[2].split()
-    with second(), first(*options), admin(url, OLD) as user:
+    with first(f"--seeds=n1={new},n2={peer}"), second(), admin(url, OLD) as user:
         until(lambda: [each["peer"] for each in user.status()["nodes"]] == [new, peer])

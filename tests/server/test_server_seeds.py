@@ -2,12 +2,14 @@
 
 import asyncio
 import random
+from dataclasses import replace
 
 import pytest
 from support.server_world import SHORT_LOGS
 
 from raftq.cli.cluster.commands import waiting_replacements
 from raftq.embedded.readiness import not_ready
+from raftq.host import Member
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import SimNetwork
 from raftq.sim.operators.site import SimSite
@@ -17,15 +19,16 @@ FIVE = (*THREE, "n4", "n5")
 MESSAGES = 20
 
 
+async def fill(client):
+    await client.create_queue("q", partitions=6)
+    for number in range(MESSAGES):
+        await client.send("q", b"%d" % number, key=b"%d" % number)
+
+
 def play(scenario, hosts=THREE, *, seed=1, **options):
     """Runs `scenario(site)` on a new cluster that has messages in all groups."""
     loop = SimLoop(seed=seed)
     site = SimSite(loop, seed, SHORT_LOGS)
-
-    async def fill(client):
-        await client.create_queue("q", partitions=6)
-        for number in range(MESSAGES):
-            await client.send("q", b"%d" % number, key=b"%d" % number)
 
     async def whole():
         if hosts:
@@ -323,6 +326,202 @@ def test_seeds_of_two_clusters_are_not_joined():
         assert "do not all belong to the same cluster" in not_ready(site.servers["n3"])[0]
 
     play(scenario, ["n1"])
+
+
+async def begin_alone(site, host="n1"):
+    """Fills a single node whose peer port only its own machine reaches, and stops it."""
+    site.bootstrap([host])
+    line = site.commands[host]
+    config = replace(line.config, members=(Member(host, host, 23_456),))
+    site.commands[host] = replace(line, config=config)
+    site.start(host)
+    await ready(site)
+    await site.call("the messages", fill)
+    await site.stop(host)
+
+
+async def replicated(site):
+    """Waits until every group has its final replicas, on three nodes."""
+
+    def is_replicated():
+        if not site.is_settled():
+            return False
+        groups = site.servers[site.nodes[0]].metadata.machine.groups()
+        return all(len(group.replicas) == 3 for group in groups)
+
+    await site.until("three replicas", is_replicated, seconds=120)
+
+
+async def grow(site):
+    site.list_seeds(THREE)
+    site.start(*THREE)
+    await replicated(site)
+
+
+def move(site, **hosts):
+    """Kills nodes, and puts their volumes on other hosts. Every node gets the new list at its next start."""
+    site.kill(*hosts)
+    for old, new in hosts.items():
+        site.restore(new, site.copy(old))
+    site.list_seeds([hosts.get(host, host) for host in site.nodes])
+
+
+async def assert_addresses_stored(site):
+    def is_stored():
+        stored = ([member.host for member in identity(site, host).members] for host in site.nodes)
+        return all(hosts == list(site.nodes) for hosts in stored)
+
+    await ready(site)
+    await site.until("the new addresses", is_stored)
+
+
+@pytest.mark.parametrize("first", ["n1", "n3"])
+@pytest.mark.parametrize("order", ["at once", "empty first", "data first"])
+def test_a_single_node_grows_to_three(first, order):
+    async def scenario(site):
+        await begin_alone(site, first)
+        empty = [host for host in THREE if host != first]
+        site.list_seeds(THREE)
+        if order == "empty first":
+            site.start(*empty)
+            await assert_stay_empty(site, *empty)
+        site.start(first)
+        if order == "data first":
+            await ready(site, first)
+        if order != "empty first":
+            site.start(*empty)
+        await replicated(site)
+        lose_volumes(site, first)
+        await assert_intact(site)
+
+    play(scenario, hosts=())
+
+
+@pytest.mark.campaign("seed")
+@pytest.mark.parametrize("seed", range(1, 41))
+def test_crashes_and_lost_volumes_while_a_single_node_grows(seed):
+    async def scenario(site):
+        draw = random.Random(seed)
+        await begin_alone(site)
+        site.list_seeds(THREE)
+        site.start(*THREE)
+        for _ in range(5):
+            await asyncio.sleep(draw.uniform(0.05, draw.choice([1, 6])))
+            if (host := draw.choice(THREE)) == "n2" and draw.random() < 0.5:
+                lose_volumes(site, host)
+            else:
+                site.power_loss(host)
+                site.start(host)
+        await replicated(site)
+        lose_volumes(site, "n1")
+        await assert_intact(site)
+
+    play(scenario, hosts=(), seed=seed)
+
+
+def test_the_first_volume_is_awaited_while_it_has_the_only_copy():
+    async def scenario(site):
+        await begin_alone(site)
+        site.list_seeds(THREE)
+        site.start("n1", "n2")
+        await ready(site, "n1", "n2")
+        site.kill("n1")
+        volume = site.copy("n1")
+        lose_volumes(site, "n1")
+        site.start("n3")
+        await assert_stay_empty(site, "n1", "n3")
+        site.kill("n1")
+        site.restore("n1", volume)
+        site.start("n1")
+        await assert_intact(site)
+
+    play(scenario, hosts=())
+
+
+@pytest.mark.parametrize("since", ["grown", "replaced", "founded anew"])
+def test_a_volume_from_before_the_growth_does_not_serve_beside_the_cluster(since):
+    async def scenario(site):
+        await begin_alone(site)
+        volume = site.copy("n1")
+        if since == "founded anew":
+            site.restore("n1", {})
+        await grow(site)
+        if since == "replaced":
+            lose_volumes(site, "n1")
+            await ready(site)
+            await replicated(site)
+        site.kill("n1")
+        site.restore("n1", volume)
+        site.start("n1")
+        await site.until("its start", lambda: "n1" in site.exits or "n1" in site.servers)
+        assert "with an empty --data" in site.exits["n1"]
+        lose_volumes(site, "n1")
+        await (ready(site) if since == "founded anew" else assert_intact(site))
+
+    play(scenario, hosts=())
+
+
+def test_a_replaced_single_volume_stops_once_the_cluster_is_back():
+    async def scenario(site):
+        await begin_alone(site)
+        volume = site.copy("n1")
+        await grow(site)
+        lose_volumes(site, "n1")
+        await ready(site)
+        await replicated(site)
+        site.kill(*THREE)
+        site.restore("n1", volume)
+        site.start("n1")
+        await ready(site, "n1")
+        site.start("n2", "n3")
+        await site.until("its exit", lambda: "has grown" in site.exits.get("n1", ""))
+
+    play(scenario, hosts=())
+
+
+def test_two_single_nodes_do_not_both_serve_under_one_list():
+    async def scenario(site):
+        await begin_alone(site, "n2")
+        await begin_alone(site, "n1")
+        site.list_seeds(THREE)
+        site.start("n1", "n2")
+        await site.until("an exit", lambda: site.exits)
+        assert all("two different clusters" in text for text in site.exits.values())
+        site.kill("n1")
+        lose_volumes(site, "n2")
+        site.start("n1", "n3")
+        await assert_intact(site)
+
+    play(scenario, hosts=())
+
+
+@pytest.mark.parametrize("is_empty", [False, True])
+@pytest.mark.parametrize("host", ["n1", "n3"])
+def test_a_node_returns_at_a_new_address(host, is_empty):
+    async def scenario(site):
+        move(site, **{host: f"{host}.new"})
+        if is_empty:
+            site.restore(f"{host}.new", {})
+        site.start(f"{host}.new")
+        await assert_addresses_stored(site)
+        await replicated(site)
+        lose_volumes(site, "n2")
+        await assert_intact(site)
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("lost", [None, "n1.new", "n3.new"])
+def test_all_nodes_return_at_new_addresses(lost):
+    async def scenario(site):
+        move(site, n1="n1.new", n2="n2.new", n3="n3.new")
+        if lost:
+            site.restore(lost, {})
+        site.start(*site.nodes)
+        await assert_addresses_stored(site)
+        await assert_intact(site)
+
+    play(scenario)
 
 
 @pytest.mark.campaign("milliseconds")

@@ -331,7 +331,9 @@ class PeerConnection(BufferedProtocol):
         if (
             isinstance(tls, SSLObject)
             and member is not None
-            and not covers(peer_hosts(tls), member.host)
+            and not any(
+                covers(peer_hosts(tls), each.host) for each in self._peers.addresses_of(member)
+            )
         ):
             raise AuthenticationFailed(
                 f"the TLS certificate of node {node!r} is not valid for its host {member.host}"

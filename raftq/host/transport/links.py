@@ -10,7 +10,7 @@ the next dial.
 
 import asyncio
 from asyncio import AbstractEventLoop
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 
 from raftq import levels
@@ -66,6 +66,8 @@ class Links(Peers):
         self._pauses: dict[str, Iterator[float]] = defaultdict(REDIAL_SECONDS.pauses)
         self._timeouts: dict[str, int] = {}
         """How many attempts to connect to each node have timed out since it was last linked."""
+        self._attempts: Counter[str] = Counter()
+        """How often each node has been dialled. Its addresses take turns."""
         self._dials: dict[str, asyncio.Task[None]] = {}
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._listener: Listener | None = None
@@ -267,6 +269,9 @@ class Links(Peers):
         member = self.identity.member(node)
         if member is None:
             return
+        addresses = self.addresses_of(member)
+        member = addresses[self._attempts[node] % len(addresses)]
+        self._attempts[node] += 1
         if not await self._may_dial(member):
             self.redial(node)
             return

@@ -4,13 +4,14 @@ All peer connections share this state. `links.py` extends it with listening and 
 """
 
 from asyncio import AbstractEventLoop
+from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
 from raftq import levels
 from raftq.env import Environment
 from raftq.errors import ClusterMismatch
 from raftq.host.delays.monitor import DelayMonitor
-from raftq.host.identity import UNKNOWN, Identity
+from raftq.host.identity import UNKNOWN, Identity, Member
 from raftq.host.roster import removal_text
 from raftq.host.transport.link import Link, LinkConnection
 from raftq.host.transport.padding import GreetingSize
@@ -108,6 +109,8 @@ class Peers:
         # Measures the disk and the links.
         self.delays = DelayMonitor(environment.clock, loop, tuning)
         self.identity = identity  # This node's stored name, cluster, members and feature level.
+        self.seeds: dict[str, Member] = {}
+        """Where this node was told that the others are. A stored address changes only with a quorum."""
         self.supported_level = supported_level
         self.peer_levels: dict[str, int] = {}
         """The highest feature level that each peer supported at its last handshake."""
@@ -166,6 +169,11 @@ class Peers:
         link = self.link(node)
         now = self._environment.clock.monotonic()
         return self.sends_padding and link.path.is_barred(now, has_tunnel=link.is_up)
+
+    def addresses_of(self, member: Member) -> list[Member]:
+        """Return the member at its stored address, and then at that of its seed if it differs."""
+        seed = self.seeds.get(member.name, member)
+        return list(dict.fromkeys([member, replace(member, host=seed.host, port=seed.port)]))
 
     def link(self, node: str) -> Link:
         found = self._links.get(node)

@@ -9,6 +9,10 @@ connected and empty. Beside that, a node without data polls the other seeds as a
 
 Replacing refuses the old data directory for good. So while a group may need that directory, only the
 operator can give it up. An empty node never votes in any case: see `host/bootstrap.py`.
+
+A node with data takes its peer address from its own seed (`NodeContext.peer_address`), so a directory that
+began as one node can be joined. While it needs no other node for a quorum, no election can keep it from
+being a second cluster. So it polls the seeds too, and stops if one has another cluster or refuses its directory.
 """
 
 import asyncio
@@ -41,6 +45,8 @@ REQUEST_SECONDS: Final = 3.0
 _POLL_SECONDS: Final = (REQUEST_SECONDS, REQUEST_SECONDS, REQUEST_SECONDS, 5 * REQUEST_SECONDS)
 """The timeouts of successive polls, in a cycle. A seed that is down holds a poll up for that long, but
 a slow cluster responds only within the longest."""
+_START_SECONDS: Final = 1.0
+"""How long a seed that is down delays the start of a cluster of one node."""
 _BACKOFF_SECONDS: Final = Backoff(first=0.25, limit=3.0)
 
 
@@ -86,20 +92,35 @@ class SeedDiscovery:
         self._seeds = [each for each in context.config.members if each.name != self._name]
         self._bootstrap = context.host.bootstrap_state
         self._bootstrap.seeds = context.config.members
+        context.host.links.seeds = {seed.name: seed for seed in self._seeds}
         self._limits = cycle(_POLL_SECONDS)
         self._seconds = REQUEST_SECONDS
 
+    async def check_before_start(self) -> None:
+        """Keep a cluster of one node from acknowledging messages beside the cluster of its seeds.
+
+        Raises: ClusterMismatch.
+        """
+        identity = self._context.host.identity
+        if identity.state == "active" and len(identity.members) == 1:
+            self._seconds = _START_SECONDS
+            await self._check_no_other_cluster()
+
     async def run(self) -> None:
-        """Poll the seeds until this node is a member and reaches the metadata leader."""
-        pauses = _BACKOFF_SECONDS.pauses()
+        """Poll the seeds until this node is a member, has a link, and reaches the metadata leader."""
+        host, pauses = self._context.host, _BACKOFF_SECONDS.pauses()
         while self._seeds:
             await asyncio.sleep(next(pauses))
-            state = self._context.host.identity.state
-            if state == "active" and self._router.is_reachable(METADATA_GROUP):
+            state = host.identity.state
+            has_leader = state == "active" and self._router.is_reachable(METADATA_GROUP)
+            if has_leader and host.links.up():
                 return
+            self._seconds = next(self._limits)
             try:
                 if state == "empty":
                     await self._enter()
+                elif has_leader:
+                    await self._stop_beside_other_cluster()
                 elif state == "active":
                     await self._learn_members()
             except (AuthenticationFailed, AccessDenied) as error:
@@ -130,15 +151,56 @@ class SeedDiscovery:
             if not response.get("waiting"):
                 self._accept(response)
 
-    async def _learn_members(self) -> None:
-        """Fetch the current members from a seed that this node does not know as a member.
+    async def _stop_beside_other_cluster(self) -> None:
+        try:
+            await self._check_no_other_cluster()
+        except ClusterMismatch as error:
+            if not self._context.host.links.up():
+                self._context.host.refuse_to_run(error)
 
-        The nodes that joined while this one was down may be the only ones that run.
+    async def _check_no_other_cluster(self) -> None:
+        """Raise ClusterMismatch if a seed has another cluster, or a later state of this one without this directory."""
+        results = await asyncio.gather(*map(self._status, self._seeds))
+        identity = self._context.host.identity
+        earlier = {f"{cluster:032x}" for cluster in identity.earlier_clusters}
+        for seed, status in _active(self._seeds, results).items():
+            if status["cluster"] in earlier:
+                continue  # This node was recovered or relocated, and the seed was left behind.
+            if status["cluster"] != f"{identity.cluster:032x}":
+                raise ClusterMismatch(_two_clusters_text(self._name, seed.name))
+            if identity.member(seed.name) is None:
+                await self._check_directory(seed, status)
+
+    async def _check_directory(self, seed: Member, status: ops.Status) -> None:
+        """Ask a member that this node does not know whether this directory is current. Raises: ClusterMismatch."""
+        try:
+            await self._rejoin(seed)
+        except ClusterMismatch as error:
+            members = ", ".join(each["name"] for each in status["nodes"])
+            raise ClusterMismatch(
+                f"the cluster has grown to {members} since this data directory was in use. Start node "
+                f"{self._name!r} on its newest directory, or with an empty --data. Node "
+                f"{seed.name!r} says: {error}"
+            ) from None
+        except (RaftqError, OSError) as error:
+            _log.warning("join request failed; using the stored members", reason=str(error))
+
+    async def _learn_members(self) -> None:
+        """Exchange addresses with a seed, on its client port, if the peer links may not suffice.
+
+        The nodes that joined while this one was down may be the only ones that run. And members
+        refuse the links of a node that has moved, if its certificate covers only its new host.
         """
         identity = self._context.host.identity
-        if seed := await self._find([s for s in self._seeds if identity.member(s.name) is None]):
-            async with self._connect(seed.host, self._seconds) as client:
-                self._accept(await client.cluster.join(self._request()))
+        own = identity.member(self._name)
+        has_moved = own is not None and (own.host, own.port) != self._context.peer_address()
+        seeds = [seed for seed in self._seeds if has_moved or identity.member(seed.name) is None]
+        if seed := await self._find(seeds):
+            await self._rejoin(seed)
+
+    async def _rejoin(self, seed: Member) -> None:
+        async with self._connect(seed.host, self._seconds) as client:
+            self._accept(await client.cluster.join(self._request()))
 
     async def _find(self, seeds: list[Member]) -> Member | None:
         """A seed that belongs to a cluster, preferably one that knows its metadata leader.
@@ -146,16 +208,14 @@ class SeedDiscovery:
         Raises: RaftqError if there is none and a seed refuses this node, if there are two clusters,
         or if this node is empty and the cluster has no leader to admit it.
         """
-        self._seconds = next(self._limits)
         results = await asyncio.gather(*map(self._status, seeds))
-        found = {
-            seed: result
-            for seed, result in zip(seeds, results, strict=True)
-            if not isinstance(result, RaftqError) and result["state"] == "active"
-        }
+        found = _active(seeds, results)
         if len({status["cluster"] for status in found.values()}) > 1:
             names = ", ".join(seed.name for seed in found)
-            raise ClusterMismatch(f"the seeds {names} do not all belong to the same cluster")
+            raise ClusterMismatch(
+                f"the seeds {names} do not all belong to the same cluster; keep the data of one "
+                "cluster, and start the other nodes with an empty --data"
+            )
         if found:
             best = max(found, key=lambda seed: _has_leader(found[seed]))
             if not _has_leader(found[best]) and self._context.host.identity.state == "empty":
@@ -181,9 +241,29 @@ class SeedDiscovery:
         if (status["node"], peer.lower()) != (seed.name, f"{seed.host}:{seed.port}".lower()):
             return ClusterMismatch(
                 f"{seed.host} leads to node {status['node']!r} with the peer address {peer}, "
-                f"not to the seed {seed.name}={Address(seed.host, seed.port)}"
+                f"not to the seed {seed.name}={Address(seed.host, seed.port)}. If it is that seed, "
+                "start it with the same --seeds, on a release after 0.8.0"
             )
         return status
+
+
+def _active(
+    seeds: list[Member], results: list[ops.Status | RaftqError]
+) -> dict[Member, ops.Status]:
+    """Return the status of each seed that belongs to a cluster."""
+    return {
+        seed: result
+        for seed, result in zip(seeds, results, strict=True)
+        if not isinstance(result, RaftqError) and result["state"] == "active"
+    }
+
+
+def _two_clusters_text(name: str, seed: str) -> str:
+    return (
+        f"node {name!r} and its seed {seed!r} have the data of two different clusters, which cannot "
+        f"be merged. Start one of them with an empty --data, and it joins the other. Keep its old "
+        "directory: `raftq replay` copies the messages from there"
+    )
 
 
 def _has_leader(status: ops.Status) -> bool:

@@ -50,12 +50,18 @@ class JoinOperation:
         if self._joining is not None:
             self._joining.cancel()
 
-    def discover(self, connect: Connect) -> None:
-        """Treat the configured members as seeds, and join their cluster if any. The node must have started."""
+    async def run_with_seeds(self, start: Callable[[], Awaitable[None]], connect: Connect) -> None:
+        """Start this node with `start`, and find its place among the seeds in the background.
+
+        Raises: RaftqError, OSError.
+        """
+        discovery = SeedDiscovery(
+            self._context, self._router, connect, request=self._request, accept=self._accept
+        )
+        await discovery.check_before_start()
         if not self._context.stopped:
-            discovery = SeedDiscovery(
-                self._context, self._router, connect, request=self._request, accept=self._accept
-            )
+            await start()
+        if not self._context.stopped:
             self._joining = self._context.loop.create_task(discovery.run())
 
     async def run(self, start: Callable[[], Awaitable[None]], send: Send) -> None:

@@ -258,9 +258,12 @@ class Reconciler:
                     labels=labels,
                 ),
             )
-        own, (host, port) = identity.member(identity.name), context.peer_address()
-        if own is not None and (own.host, own.port) != (host, port):
-            moved = JoinNode(name=own.name, incarnation=identity.incarnation, host=host, port=port)
+        host, port = context.peer_address()
+        # The address is this node's already, or another member has yet to move away from it.
+        if all((member.host, member.port) != (host, port) for member in identity.members):
+            moved = JoinNode(
+                name=identity.name, incarnation=identity.incarnation, host=host, port=port
+            )
             self._report("peer address", moved)
 
     def _reconcile_replicas(self, machine: MetadataMachine) -> bool:

@@ -40,14 +40,10 @@ Files = dict[str, bytes]
 
 @dataclass(frozen=True, slots=True)
 class CommandLine:
-    """How a machine starts its node. `join` is the URL of --join.
-
-    With `has_seeds`, the configured members are the list of --seeds.
-    """
+    """How a machine starts its node. `join` is the URL of --join."""
 
     config: NodeConfig
     join: str | None = None
-    has_seeds: bool = False
 
 
 class SimSite:
@@ -114,11 +110,12 @@ class SimSite:
                 seed.name,
                 Address(seed.host, CLIENT_PORT),
                 seeds,
+                has_seeds=True,
                 replication_factor=replication_factor or 3,
                 given=GivenSettings(replication_factor=replication_factor),
                 tuning=self._tuning,
             )
-            self.commands[seed.host] = CommandLine(config, has_seeds=True)
+            self.commands[seed.host] = CommandLine(config)
 
     def copy_command_line(self, source: str, host: str, *, announces: bool) -> None:
         """Give `host` the command line of `source`, with its own addresses.
@@ -165,9 +162,10 @@ class SimSite:
 
         try:
             node = Node(environment, line.config, on_failure=lambda error: self._exit(host, error))
-            await (node.join.run(node.start, send) if line.join else node.start())
-            if line.has_seeds:
-                node.join.discover(connect)
+            if line.config.has_seeds:
+                await node.join.run_with_seeds(node.start, connect)
+            else:
+                await (node.join.run(node.start, send) if line.join else node.start())
         except RaftqError as error:
             self._exit(host, error)
         else:

@@ -1,0 +1,86 @@
+"""Embedded nodes that form a cluster on real sockets. `tests/server/test_server_seeds.py` simulates the faults."""
+
+import asyncio
+import shutil
+import sys
+from contextlib import ExitStack
+
+import pytest
+from support.waiting import until
+
+from raftq.embedded import Node
+from raftq.embedded.address import free_addresses
+from raftq.env.entropy import RealEntropy
+from raftq.env.network import RealNetwork
+from raftq.errors import ClusterMismatch
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")
+
+HOSTS = {"n1": "127.0.0.1", "n2": "127.0.0.2", "n3": "127.0.0.3"}
+
+
+def free_ports(count):
+    return [each.port for each in asyncio.run(free_addresses(RealNetwork(), RealEntropy(), count))]
+
+
+def begin_alone(data):
+    with Node(data=data) as node, node.client() as client:
+        client.create_queue("orders")
+        client.send("orders", b"old")
+
+
+def start_all(stack, root, hosts, ports):
+    client_port, peer_port = ports
+    seeds = [f"{name}={host}:{peer_port}" for name, host in hosts.items()]
+    nodes = [
+        Node(name, data=root / name, listen=f"{host}:{client_port}", seeds=seeds)
+        for name, host in hosts.items()
+    ]
+    for node in reversed(nodes):
+        stack.enter_context(node)
+    for node in nodes:
+        node.ready(seconds=90)
+    return nodes
+
+
+def until_any_node_may_be_lost(node):
+    with node.client() as client:
+
+        def is_safe():
+            impacts = [client.cluster.what_if(name) for name in HOSTS]
+            return all(group["quorum"] for impact in impacts for group in impact["groups"])
+
+        until(is_safe, seconds=90, every=0.2)
+
+
+def test_the_first_example_grows_to_three_that_move_and_lose_its_volume(tmp_path):
+    begin_alone(tmp_path / "n1")
+    ports = free_ports(2)
+    with ExitStack() as stack:
+        nodes = start_all(stack, tmp_path, HOSTS, ports)
+        until_any_node_may_be_lost(nodes[0])
+
+    shutil.rmtree(tmp_path / "n1")
+    moved = {"n1": "127.0.0.4", "n2": "127.0.0.5", "n3": "127.0.0.6"}
+    with ExitStack() as stack:
+        nodes = start_all(stack, tmp_path, moved, ports)
+        with nodes[0].client() as client:
+            [order] = client.receive("orders", wait=30)
+    assert order.body == b"old"
+
+
+def test_members_that_cannot_form_a_cluster_point_to_seeds(tmp_path):
+    begin_alone(tmp_path / "n1")
+    ports = free_ports(3)
+    members = {name: f"127.0.0.1:{port}" for name, port in zip(HOSTS, ports, strict=True)}
+    for name in ("n1", "n2"):
+        with Node(name, data=tmp_path / name, members=members) as node:
+            assert "seeds" in node.not_ready()[-1]
+
+
+def test_a_directory_under_another_name_is_told_its_seed(tmp_path):
+    begin_alone(tmp_path)
+    client_port, peer_port = free_ports(2)
+    seeds = [f"a=127.0.0.1:{peer_port}"]
+    with pytest.raises(ClusterMismatch, match="write n1=HOST for it"):
+        Node("a", data=tmp_path, listen=f"127.0.0.1:{client_port}", seeds=seeds).open()
