@@ -7,6 +7,8 @@ Embedding changes nothing global in the process: no logging setup, signal handle
     address, seeds, tls            a node's addresses and certificates
     real_environment               its real clock, disk, network and randomness
     readiness, monitor             readiness, and its log lines
+    leaving, stop_warning          a node's removal, and the check before its stop
+    questions                      what an application asks its node, wherever that runs
     admin                          the admin port: health checks, `metrics` and the other `*_metrics`
     recovery, relocation, ledger   offline tools for data directories and ledger files
 """

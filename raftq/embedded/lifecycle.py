@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from raftq.client.client import AsyncClient
 
 READY_SECONDS: Final = 30.0
+LEAVE_SECONDS: Final = 300.0
 _POLL_SECONDS: Final = 0.02
 
 Blocking = TypeVar("Blocking")

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, get_args
 
 from raftq.client.transport.url import default_admin_password
-from raftq.embedded.lifecycle import READY_SECONDS, Lifecycle, wait_until_ready
+from raftq.embedded.lifecycle import LEAVE_SECONDS, READY_SECONDS, Lifecycle, wait_until_ready
 from raftq.embedded.process import ProcessRuntime
 from raftq.embedded.runtime import (
     ANY_LOCAL_PORT,
@@ -17,10 +17,11 @@ from raftq.embedded.runtime import (
 )
 from raftq.embedded.thread import ThreadRuntime
 from raftq.env import Clock
+from raftq.env.process import process_id
 from raftq.env.reloading import wait_for_previous_worker
 from raftq.errors import InvalidArgument
 from raftq.server import Node as ServerNode
-from raftq.text.parsing import Duration, Size, parse_choice, parse_path
+from raftq.text.parsing import Duration, Size, parse_choice, parse_duration, parse_path
 
 if TYPE_CHECKING:
     from raftq.client.blocking import Client
@@ -44,7 +45,9 @@ class BlockingNode(Protocol):
     def client(self, **options: Any) -> "Client": ...
     def ready(self, *, seconds: Duration | None = ...) -> None: ...
     def not_ready(self) -> list[str]: ...
+    def unavailable_queues(self) -> list[str]: ...
     def failed(self) -> BaseException: ...
+    def leave(self, *, seconds: Duration | None = ...) -> None: ...
     def stop(self) -> None: ...
     def kill(self) -> None: ...
 
@@ -115,10 +118,11 @@ class Node(Lifecycle[BlockingNode]):
         InvalidArgument: An argument is invalid.
     """
 
-    _BLOCKING_METHODS = ("ready", "failed", "stop")
+    _BLOCKING_METHODS = ("ready", "unavailable_queues", "failed", "leave", "stop")
     _is_starting = False
     _is_stopped = False
     _addresses: BoundAddresses | None = None
+    _started_by: int | None = None
 
     def __init__(
         self,
@@ -230,6 +234,7 @@ class Node(Lifecycle[BlockingNode]):
             self.kill()
 
     async def _start_runtime(self) -> None:
+        self._started_by = process_id()
         if not self._shared:
             await wait_for_previous_worker(self.data)  # gunicorn's reload overlaps two workers.
         if self._shared or self._run_in == "process":
@@ -283,11 +288,15 @@ class Node(Lifecycle[BlockingNode]):
         return self._runtime.is_running
 
     def not_ready(self) -> list[str]:
-        """Return the reasons why the node cannot serve every request; none if it can."""
+        """Return the reasons why requests should go to another node; none if this one is ready.
+
+        A ready node belongs to a cluster, knows its metadata leader, and has replicas that are current
+        and can vote. Some queues may still lack a majority; `unavailable_queues` names them.
+        """
         return self._runtime.not_ready() if self._addresses else [_NOT_STARTED]
 
     async def ready(self, *, seconds: Duration | None = READY_SECONDS) -> None:
-        """Wait up to `seconds` (None: without limit) until the node can serve every request.
+        """Wait up to `seconds` (None: without limit) until `not_ready` gives no reason.
 
         Raises:
             NoQuorum: The time has passed. The message names the nodes that are missing.
@@ -295,12 +304,54 @@ class Node(Lifecycle[BlockingNode]):
         self._started()
         await wait_until_ready(f"node {self.name}", self.not_ready, seconds)
 
+    async def unavailable_queues(self) -> list[str]:
+        """Return the names of the queues with a partition whose leader this node cannot reach now.
+
+        A queue is also listed during an election.
+
+        Raises:
+            NoQuorum: The node has not learned which queues exist since it started.
+            ConnectionFailed: The node is not running.
+        """
+        self._started()
+        return list(await self._runtime.ask("unavailable_queues"))
+
     async def failed(self) -> BaseException:
         """Wait until a failure, such as a disk error or its removal, stops the node, and return it."""
         return await self._runtime.failed()
 
+    async def leave(self, *, seconds: Duration | None = LEAVE_SECONDS) -> None:
+        """Move the node's replicas to other nodes, remove it from its cluster for good, and stop it.
+
+        A shared node stops for all its processes. The data directory cannot be started again, and
+        `failed` returns the removal. A second call does nothing. After a refusal, the node runs as before.
+
+        Args:
+            seconds: How long to wait; None is without limit. A removal that has begun continues after
+                this time, and if the call is cancelled. Keep the node running, and call again.
+
+        Raises:
+            InvalidArgument: Refused, because the remaining nodes cannot take its replicas.
+            NoQuorum: Refused, because another node is down.
+            Busy: Refused, because the cluster is still starting or has no leader.
+            Timeout: The time has passed. The message says what the removal waits for.
+            ConnectionFailed: The node is not running.
+        """
+        from raftq.embedded.leaving import NodeDeparture  # noqa: PLC0415 - few nodes leave.
+
+        limit = None if seconds is None else parse_duration(seconds, "seconds")
+        self._started()
+        if self._started_by != process_id():
+            raise InvalidArgument("call leave() in the process that started the node")
+        await NodeDeparture(self.name, self._runtime, lambda: self._is_stopped).run(limit)
+        await type(self).stop(self)
+
     async def stop(self) -> None:
-        """Transfer leaderships and close the logs. A second call does nothing."""
+        """Transfer leaderships and close the logs. A second call does nothing.
+
+        The node stays a member; one that will not return must `leave`. It logs a warning if a group
+        has no majority without it.
+        """
         self._is_stopped = True
         await self._runtime.stop()
 

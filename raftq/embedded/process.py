@@ -5,6 +5,7 @@ A connection sends one line and gets JSON lines:
 
     hold      keeps the node running until the connection ends; gets `addresses` or `error`
     status    gets `not_ready`
+    ask NAME  gets the `answer` to one of `raftq.embedded.questions`, or `error`
 
 A process with an open `hold` connection is called a holder here.
 """
@@ -25,6 +26,7 @@ from typing import Any, Final
 from raftq import errors
 from raftq.embedded.address import format_address, parse_address
 from raftq.embedded.runtime import (
+    ASK_SECONDS,
     NOT_RUNNING,
     SHUTDOWN_SECONDS,
     BoundAddresses,
@@ -44,6 +46,7 @@ from raftq.env.service_output import buffer_output, exit_at_once
 from raftq.env.signals import exit_after, stop_on_signal, survive_hangup
 from raftq.env.stdio import prepare_streams
 from raftq.env.threads import Promise, RealThread, unpatched_popen
+from raftq.host.roster import is_removal
 from raftq.observability.logs import configure, logger
 
 _log = logger("raftq.embedded")
@@ -93,10 +96,10 @@ class ProcessRuntime:
             while not self._stopping.is_done:
                 self._run_once()
         except Exception as error:
-            if self._started.is_done:
-                _log.error("node process failed", node=self._options.name, error=str(error))
-            else:
+            if not self._started.is_done:
                 self._started.set_exception(error)
+            elif not is_removal(self._options.name, str(error)):  # The node has logged that.
+                _log.error("node process failed", node=self._options.name, error=str(error))
             self._failed.set_result(error)
         finally:
             self._ended.set_result(None)
@@ -176,6 +179,37 @@ class ProcessRuntime:
             return ["the node's process does not respond"]
         except (OSError, ValueError, errors.InvalidArgument):
             return [NOT_RUNNING]
+
+    async def ask(self, question: str) -> Any:
+        answer: Promise[Any] = Promise()
+        RealThread(partial(answer.resolve, partial(self._ask, question)), name="raftq-node-ask")
+        return await answer.get()
+
+    def _ask(self, question: str) -> Any:
+        line = self._exchange(f"ask {question}")
+        if not line and self._exchange("status"):  # It runs, but ignores the request.
+            raise errors.UnsupportedVersion(
+                "the node's process runs an older release; stop all processes that share it, "
+                "and start them again"
+            )
+        if not line:
+            raise errors.ConnectionFailed(NOT_RUNNING)
+        reply = json.loads(line)
+        if "error" in reply:
+            raise _decode_error(*reply["error"])
+        return reply["answer"]
+
+    def _exchange(self, request: str) -> bytes:
+        """Send a request, and return the line that answers it; empty if the connection ends first."""
+        try:
+            with self._endpoint.connect(ASK_SECONDS) as probe, probe.makefile("rb") as lines:
+                probe.sendall(f"{request}\n".encode())
+                line = lines.readline()
+        except TimeoutError:
+            raise errors.Timeout("the node's process does not respond") from None
+        except OSError:
+            return b""
+        return line if line.endswith(b"\n") else b""
 
     async def failed(self) -> BaseException:
         return await self._failed.get()
@@ -292,11 +326,21 @@ class _NodeProcess:
             if request == b"status\n":
                 reasons = self._runtime.not_ready() if self._greeting else [NOT_RUNNING]
                 _reply(writer, {"not_ready": reasons})
+            elif request.startswith(b"ask "):
+                _reply(writer, await self._answer(request.decode().removeprefix("ask ").strip()))
             elif request == b"hold\n":
                 await self._hold(reader, writer)
         writer.close()
         if not self._was_held.is_set():
             asyncio.get_running_loop().call_later(UNHELD_SECONDS, self._exit_if_unheld)
+
+    async def _answer(self, question: str) -> dict[str, Any]:
+        try:
+            if not self._greeting:
+                raise errors.ConnectionFailed(NOT_RUNNING)
+            return {"answer": await self._runtime.ask(question)}
+        except errors.RaftqError as error:
+            return {"error": _encode_error(error)}
 
     def _exit_if_unheld(self) -> None:
         """Exit if the process that started this one died before it could send `hold`."""

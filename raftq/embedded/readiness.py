@@ -1,4 +1,4 @@
-"""Decides whether a node is ready, for `/health/ready` and `Node.ready()`.
+"""Decides whether a node is ready, for `/health/ready` and `Node.ready()`, and which queues it cannot serve.
 
 A ready node serves clients, and each of its replicas can vote. The second part makes a rolling restart safe.
 A dead group, which has no leader and cannot elect one, has no quorum to protect. So it counts only against
@@ -8,8 +8,11 @@ the nodes whose replicas of it cannot vote, and never against all nodes.
 from collections.abc import Iterator
 from typing import Final
 
+from raftq import levels
+from raftq.errors import NoQuorum
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.limits import SECOND
+from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server import Node
 from raftq.server.stats.replication import replica_problem
 
@@ -48,6 +51,28 @@ def not_ready(node: Node) -> list[str]:
         for group, others in node.replicas.void.items()
     ]
     return reasons
+
+
+async def unavailable_queues(node: Node) -> list[str]:
+    """The queues with a partition whose leader this node cannot reach. Raises: NoQuorum."""
+    machine = node.metadata.machine
+    if machine is None or not node.knows_queues:
+        raise NoQuorum(
+            f"node {node.config.name!r} does not know the queues yet: {'; '.join(not_ready(node))}",
+            outcome="not_applied",
+        )
+    leaderless = {each.group for each in machine.groups() if not _has_leader(node, each.group)}
+    return sorted(
+        queue.name
+        for queue in machine.queues()
+        if queue.name not in SYSTEM_QUEUES and not leaderless.isdisjoint(queue.groups)
+    )
+
+
+def _has_leader(node: Node, group: GroupId) -> bool:
+    if levels.LEADER_ANNOUNCEMENTS.at(node.host.identity.level):
+        return node.router.leaders.of(group) is not None
+    return node.router.is_reachable(group)  # Without a replica here, that is only a guess.
 
 
 def _recent_refusal(node: Node) -> str:

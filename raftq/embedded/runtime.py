@@ -29,6 +29,7 @@ from raftq.embedded.monitor import ReadinessLog
 from raftq.embedded.readiness import not_ready
 from raftq.embedded.real_environment import environment_of
 from raftq.embedded.seeds import PEER_PORT, parse_seeds
+from raftq.embedded.stop_warning import warn_of_lost_majorities
 from raftq.env import Clock, Environment, Listener
 from raftq.env.container import memory_limit
 from raftq.env.descriptors import open_file_limit
@@ -36,7 +37,7 @@ from raftq.env.disk import RealDisk
 from raftq.env.entropy import RealEntropy, secure_bytes
 from raftq.env.network import RealNetwork, is_wildcard, own_host, parse_ip
 from raftq.env.offload import offload
-from raftq.errors import AuthenticationFailed, InvalidArgument, RaftqError
+from raftq.errors import AuthenticationFailed, ConnectionFailed, InvalidArgument, RaftqError
 from raftq.limits import BALLAST_BYTES, FEATURE_LEVEL, MAX_NODE_NAME, MIB, READ_RETRY_MICROS, SECOND
 from raftq.observability.logs import logger
 from raftq.security import scram
@@ -56,6 +57,8 @@ _log = logger("raftq.server")
 
 ANY_LOCAL_PORT: Final = "127.0.0.1:0"
 NOT_RUNNING: Final = "the node is not running"
+ASK_SECONDS: Final = 15.0
+"""How long an application waits for an answer from its node's thread or process."""
 SHUTDOWN_SECONDS: Final = 20.0
 """A node in its own process exits this long after it began to stop, even if its disk hangs."""
 
@@ -116,6 +119,9 @@ class NodeRuntime(Protocol):
     async def start(self) -> BoundAddresses: ...
 
     def not_ready(self) -> list[str]: ...
+
+    async def ask(self, question: str) -> Any:
+        """Return the node's answer to one of `raftq.embedded.questions`. Raises: RaftqError."""
 
     async def failed(self) -> BaseException: ...
 
@@ -398,6 +404,13 @@ class LoopRuntime:
             reasons.append(remedy)
         return reasons
 
+    async def ask(self, question: str) -> Any:
+        from raftq.embedded.questions import answer  # noqa: PLC0415 - few nodes are asked.
+
+        if self.server.stopped:
+            raise ConnectionFailed(NOT_RUNNING)
+        return await answer(self.server, question)
+
     async def failed(self) -> BaseException:
         assert self._failed is not None, "the node has not been started"
         return await asyncio.shield(self._failed)
@@ -408,7 +421,10 @@ class LoopRuntime:
             self._restarting.cancel()
         self._close_admin_port()
         if self._node is not None:
-            await self._node.stop()
+            try:
+                await warn_of_lost_majorities(self._node)
+            finally:
+                await self._node.stop()
 
     def kill(self) -> None:
         self._unregister()

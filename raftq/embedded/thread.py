@@ -6,16 +6,18 @@ from contextlib import closing, suppress
 from functools import partial, wraps
 from typing import Any, Final, TypeVar
 
-from raftq.embedded.runtime import NOT_RUNNING, BoundAddresses, LoopRuntime
+from raftq.embedded.runtime import ASK_SECONDS, NOT_RUNNING, BoundAddresses, LoopRuntime
 from raftq.env.loop import StandardLoop
 from raftq.env.process import after_fork, never_finalize, process_id
 from raftq.env.threads import Promise, RealThread, current_hub
-from raftq.errors import InvalidArgument
+from raftq.errors import ConnectionFailed, InvalidArgument, Timeout
+from raftq.task_groups import cancel_all, start_task
 
 Result = TypeVar("Result")
 
 STATUS_SECONDS: Final = 10.0
 _POLL_SECONDS: Final = 0.05
+_NO_RESPONSE: Final = "the node's thread does not respond"
 
 _running: set["ThreadRuntime"] = set()
 after_fork(lambda: never_finalize(list(_running)))
@@ -96,12 +98,15 @@ class ThreadRuntime:
         self._thread = RealThread(self._run, name="raftq-node")
         return await self._started.get()
 
-    def not_ready(self) -> list[str]:
+    def _check_not_forked(self) -> None:
         if self._owner != process_id():
             raise InvalidArgument(
                 'the node runs on a thread of the parent process; use run_in="process" '
                 "to inspect it after a fork"
             )
+
+    def not_ready(self) -> list[str]:
+        self._check_not_forked()
         reasons: Promise[list[str]] = Promise()
         self._call_soon(partial(reasons.resolve, self._inner.not_ready))
         for _ in range(round(STATUS_SECONDS / _POLL_SECONDS)):
@@ -109,7 +114,28 @@ class ThreadRuntime:
                 return [NOT_RUNNING]
             if reasons.wait(_POLL_SECONDS):
                 return reasons.result()
-        return ["the node's thread does not respond"]
+        return [_NO_RESPONSE]
+
+    async def ask(self, question: str) -> Any:
+        self._check_not_forked()
+        answer: Promise[Any] = Promise()
+
+        def begin() -> None:
+            task = self._loop.create_task(self._inner.ask(question))
+            task.add_done_callback(lambda _: task.cancelled() or answer.resolve(task.result))
+
+        self._call_soon(begin)
+        assert self._thread is not None
+        ends = [start_task(answer.get()), start_task(self._thread.ended.get())]
+        try:
+            await asyncio.wait(ends, timeout=ASK_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await cancel_all(ends)
+        if answer.is_done:
+            return answer.result()
+        if self._thread.ended.is_done:
+            raise ConnectionFailed(NOT_RUNNING)
+        raise Timeout(_NO_RESPONSE)
 
     async def failed(self) -> BaseException:
         return await self._failed.get()

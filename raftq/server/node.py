@@ -428,13 +428,23 @@ class Node:
         self.reconciler.start()
         self.stats.start(self.listener)
 
+    @property
+    def knows_queues(self) -> bool:
+        """Whether the metadata are as new as before this start, and have the cluster's first groups."""
+        machine = self.metadata.machine
+        return machine is not None and len(machine.groups()) > 1 and self._has_replayed_metadata()
+
+    def _has_replayed_metadata(self) -> bool:
+        group = self.host.groups.get(METADATA_GROUP)
+        if group is None:
+            return False
+        # A queue that was created in this run takes no messages before its entry is applied.
+        return group.applied_index >= min(group.raft.last_index, self._stored_metadata_index)
+
     def _has_queues(self) -> bool:
         """Whether the cluster may have a user's queue; true while that is not known."""
-        machine, group = self.metadata.machine, self.host.groups.get(METADATA_GROUP)
-        if machine is None or group is None:
-            return True
-        # A queue that was created in this run takes no messages before its entry is applied.
-        if group.applied_index < min(group.raft.last_index, self._stored_metadata_index):
+        machine = self.metadata.machine
+        if machine is None or not self._has_replayed_metadata():
             return True
         return any(queue.name not in SYSTEM_QUEUES for queue in machine.queues_after(0))
 

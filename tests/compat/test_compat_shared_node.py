@@ -44,6 +44,8 @@ def test_either_version_uses_the_node_that_the_other_started(second_release, tmp
             first.stdin.close()
             assert first.wait(60) == 0
             assert node.not_ready() == []
+            with pytest.raises(UnsupportedVersion, match="older release"):
+                node.leave()
             os.kill(old, signal.SIGKILL)
             wait_for("a current node", lambda: node.pid not in (None, old))
             with released() as second:

@@ -1,0 +1,155 @@
+"""Implements `Node.leave()`: asks the cluster to remove the node, and waits until it has.
+
+The cluster's controller moves the replicas, as for `raftq cluster remove`. Its metadata decide whether enough
+nodes remain, so nodes that leave at the same time cannot all count on each other.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from raftq.errors import (
+    Busy,
+    ConnectionFailed,
+    InvalidArgument,
+    NoQuorum,
+    Outcome,
+    RaftqError,
+    Timeout,
+)
+from raftq.host.roster import is_removal
+from raftq.server import Node
+from raftq.task_groups import cancel_all, start_task
+from raftq.wire import operations as ops
+
+if TYPE_CHECKING:
+    from raftq.embedded.runtime import NodeRuntime
+
+REFUSAL_SECONDS: Final = 5.0
+"""How long a refusal that may pass is retried: enough for an election, or for links to come up."""
+_POLL_SECONDS: Final = 0.1
+
+
+# --- These run on the node's loop, and call the cluster with the node's own rights. -----------------
+
+
+async def check_removal(node: Node) -> None:
+    """Raise a RaftqError unless the node can be removed now, or its removal has begun."""
+    name, machine = node.config.name, node.metadata.machine
+    if machine is None:
+        raise Busy("the cluster has not formed yet")
+    if (own := machine.node(name)) is not None and own.departure == "remove":
+        return
+    responding = (await node.health.query_nodes()).nodes
+    down = [
+        each.name for each in machine.nodes() if each.is_staying and each.name not in responding
+    ]
+    if down:
+        raise NoQuorum(
+            f"it cannot reach {', '.join(down)}; bring every node back, or remove one that is gone "
+            "for good with client.cluster.remove(NAME)"
+        )
+    await node.calls.call(ops.REMOVE_NODE(name=name, dry_run=True))
+
+
+async def request_removal(node: Node) -> None:
+    await node.calls.call(ops.REMOVE_NODE(name=node.config.name, dry_run=False))
+
+
+async def removal_obstacle(node: Node) -> str:
+    """Return what the removal waits for. Raises: InvalidArgument if it was cancelled."""
+    name = node.config.name
+    progress = await node.calls.call(ops.CLUSTER_PROGRESS())
+    if name in progress["staying"]:
+        raise InvalidArgument("its removal was cancelled")
+    reasons = [progress["departing"].get(name, "it has not learned of its removal yet")]
+    reasons += [
+        f"group {step['group']} cannot move: {step['blocked']}"
+        for step in progress["steps"]
+        if step["blocked"]
+    ]
+    return "; ".join(reasons)
+
+
+# --- This runs in the application. ---------------------------------------------------------------
+
+
+class NodeDeparture:
+    """One call of `leave()`. `is_stopped` tells whether the application has stopped the node meanwhile."""
+
+    def __init__(self, name: str, runtime: "NodeRuntime", is_stopped: Callable[[], bool]) -> None:
+        self._name = name
+        self._runtime = runtime
+        self._is_stopped = is_stopped
+        self._may_be_requested = False
+        self._is_requested = False
+        self._obstacle = "the cluster has not responded"
+
+    async def run(self, seconds: float | None) -> None:
+        """Return once the node has stopped because it was removed. Raises as `Node.leave` does."""
+        try:
+            async with asyncio.timeout(seconds) as limit:
+                await self._until_removed()
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise Timeout(
+                f"node {self._name!r} has not left within {seconds:g} s: {self._obstacle}. "
+                + self._consequence(),
+                outcome=self._outcome,
+            ) from None
+
+    @property
+    def _outcome(self) -> Outcome:
+        return "unknown" if self._may_be_requested else "not_applied"
+
+    def _consequence(self) -> str:
+        if not self._may_be_requested:
+            return "This call has changed nothing"
+        return (
+            f"Its removal {'continues' if self._is_requested else 'may have begun'}: keep the node "
+            "running and call leave() again, or cancel it with "
+            f"client.cluster.drain({self._name!r}, cancel=True)"
+        )
+
+    async def _until_removed(self) -> None:
+        ended, removing = start_task(self._runtime.failed()), start_task(self._remove())
+        try:
+            await asyncio.wait([ended, removing], return_when=asyncio.FIRST_COMPLETED)
+            failure = ended.result() if ended.done() else removing.result()
+        finally:
+            await cancel_all([ended, removing])
+        if not is_removal(self._name, str(failure)):
+            raise failure
+
+    async def _remove(self) -> RaftqError:
+        """Request the removal and follow it. Returns only the error with which that has to end."""
+        loop = asyncio.get_running_loop()
+        refuse_at = loop.time() + REFUSAL_SECONDS
+        while True:
+            await asyncio.sleep(_POLL_SECONDS)
+            if self._is_stopped():
+                return ConnectionFailed(
+                    f"node {self._name!r} was stopped before it had left; start it again and "
+                    "call leave()",
+                    outcome=self._outcome,
+                )
+            try:
+                await self._step()
+            except RaftqError as error:
+                may_pass = error.retriable and loop.time() < refuse_at
+                if isinstance(error, InvalidArgument) or not (may_pass or self._may_be_requested):
+                    message = f"node {self._name!r} cannot leave: {error}"
+                    return type(error)(message, outcome="not_applied")
+                self._obstacle = str(error)
+
+    async def _step(self) -> None:
+        if self._is_requested:
+            self._obstacle = await self._runtime.ask("removal_obstacle")
+            return
+        if not self._may_be_requested:
+            await self._runtime.ask("check_removal")
+        self._may_be_requested = True
+        await self._runtime.ask("request_removal")
+        self._is_requested = True
+        self._obstacle = "the cluster has just begun to remove it"

@@ -1,0 +1,213 @@
+"""Nodes that leave or stop, and what a service learns about its queues."""
+
+import asyncio
+import logging
+import os
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+from support.waiting import until_async
+
+import raftq
+from raftq.embedded import Cluster, Node, leaving
+
+pytestmark = pytest.mark.cluster
+
+QUEUES = [f"queue-{number}" for number in range(6)]
+
+
+@asynccontextmanager
+async def grown(tmp_path, joining, *, password=None, **options):
+    """Yield three nodes with a message in each queue, a client, and the joined nodes, which have replicas."""
+    async with AsyncExitStack() as stack:
+        cluster = Cluster(3, data=tmp_path, admin_password=password)
+        await stack.enter_async_context(cluster)
+        client = await stack.enter_async_context(cluster.client(timeout=60))
+        added = []
+        for name in joining:
+            node = Node(
+                name, data=tmp_path / name, join=cluster.url, admin_password=password, **options
+            )
+            added.append(await stack.enter_async_context(node))
+        await client.cluster.rebalance()
+        await client.cluster.wait()
+        for queue in QUEUES:
+            await client.create_queue(queue)
+            await client.send(queue, b"kept")
+        for node in added:
+            assert node.name in await holders(client)
+        yield cluster, client, added
+
+
+async def holders(client):
+    """The nodes that have a replica of a queue group."""
+    rows = (await client.status())["placement"]
+    return {name for row in rows if row["group"] for name in row["nodes"]}
+
+
+async def members(client):
+    return sorted(node["name"] for node in (await client.status())["nodes"])
+
+
+async def check_queues(client):
+    for queue in QUEUES:
+        await client.send(queue, b"new")
+        [first] = await client.receive(queue, max_messages=1, wait=30)
+        assert first.body == b"kept"
+
+
+def test_nodes_of_every_kind_leave_a_secured_cluster_at_once(tmp_path, caplog):
+    kinds = {"loop": {}, "thread": {"run_in": "thread"}, "child": {"run_in": "process"}}
+
+    async def main():
+        password = "correct horse battery"
+        async with (
+            grown(tmp_path, ["shared"], password=password, shared=True) as (cluster, client, nodes),
+            Node("shared", data=tmp_path / "shared", shared=True) as other_worker,
+            AsyncExitStack() as stack,
+        ):
+            url = cluster.url.replace("//", f"//admin:{password.replace(' ', '%20')}@")
+            for name, options in kinds.items():
+                node = Node(name, data=tmp_path / name, join=url, **options)
+                nodes.append(await stack.enter_async_context(node))
+            for node in nodes:
+                await node.ready(seconds=60)
+                await until_async(node.unavailable_queues, holds=lambda names: names == [])
+            await asyncio.gather(*(node.leave() for node in nodes))
+            assert "was removed" in str(await other_worker.failed())
+            for node in nodes:
+                assert not node.is_running
+                await node.leave()
+                with pytest.raises(raftq.ConnectionFailed):
+                    await node.unavailable_queues()
+            await until_async(lambda: members(client), holds=["n1", "n2", "n3"].__eq__)
+            cluster.kill_node("n1")
+            await check_queues(client)
+            with pytest.raises(raftq.ClusterMismatch, match="was removed"):
+                await Node("loop", data=tmp_path / "loop", join=url).start()
+
+    asyncio.run(main())
+    assert [each.message for each in caplog.records if each.levelno >= logging.ERROR] == []
+
+
+def test_only_one_of_two_leaves_if_three_must_remain(tmp_path):
+    async def main():
+        async with grown(tmp_path, ["n4"]) as (cluster, client, [added]):
+            nodes = [cluster.nodes["n1"], added]
+            results = await asyncio.gather(*(n.leave() for n in nodes), return_exceptions=True)
+            [refusal] = filter(None, results)
+            assert isinstance(refusal, raftq.InvalidArgument)
+            assert "2 node(s) would remain" in str(refusal)
+            assert [node.is_running for node in nodes] == [each is refusal for each in results]
+            await check_queues(client)
+
+    asyncio.run(main())
+
+
+def test_a_leave_is_refused_interrupted_and_finished(tmp_path, monkeypatch):
+    async def main():
+        async with grown(tmp_path, ["n4", "n5"]) as (cluster, client, [node, _]):
+            cluster.kill_node("n2")
+            with (
+                monkeypatch.context() as patch,
+                pytest.raises(raftq.NoQuorum, match="cannot reach n2") as refusal,
+            ):
+                patch.setattr(leaving, "REFUSAL_SECONDS", 0)
+                await node.leave()
+            assert refusal.value.outcome == "not_applied"
+            with pytest.raises(raftq.InvalidArgument, match="not being drained"):
+                await client.cluster.wait("n4")
+
+            await client.cluster.remove("n4")  # It cannot finish while n2 is down.
+            with pytest.raises(raftq.Timeout, match="has not left within 2 s"):
+                await node.leave(seconds=2)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(node.leave(), 0.5)
+            assert node.is_running
+
+            await cluster.start_node("n2")
+            await node.leave()
+            await check_queues(client)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("options", [{}, {"shared": True}])
+def test_the_last_node_does_not_leave(tmp_path, options):
+    with Node(data=tmp_path, **options) as node, node.client() as client:
+        client.create_queue("q")
+        with pytest.raises(raftq.InvalidArgument, match="'n1' cannot leave"):
+            node.leave()
+        with pytest.raises(raftq.InvalidArgument, match="seconds"):
+            node.leave(seconds="soon")
+        client.send("q", b"still served")
+        assert node.unavailable_queues() == []
+    with pytest.raises(raftq.ConnectionFailed, match="stopped before it had left"):
+        node.leave()
+
+
+def test_only_the_process_that_started_a_node_makes_it_leave(tmp_path, monkeypatch):
+    with pytest.raises(raftq.InvalidArgument, match="not been started"):
+        asyncio.run(Node(data=tmp_path).leave())
+    with Node(data=tmp_path) as node:
+        monkeypatch.setattr("raftq.embedded.node.process_id", lambda: os.getpid() + 1)
+        with pytest.raises(raftq.InvalidArgument, match="process that started"):
+            node.leave()
+
+
+def stop_warnings(caplog):
+    return [each.getMessage() for each in caplog.records if "without a majority" in each.message]
+
+
+def test_a_stop_that_takes_a_majority_away_says_so(tmp_path, caplog):
+    async def main():
+        async with grown(tmp_path, []) as (cluster, _, _):
+            await cluster.stop_node("n1")
+            assert stop_warnings(caplog) == []
+            await cluster.stop_node("n2")
+            [warning] = stop_warnings(caplog)
+            assert "queue-5" in warning
+            await until_async(cluster.nodes["n3"].unavailable_queues, holds=QUEUES.__eq__)
+
+            cluster.kill_node("n3")
+            restarted = await cluster.start_node("n3")
+            with pytest.raises(raftq.NoQuorum, match="does not know the queues"):
+                await restarted.unavailable_queues()
+
+    asyncio.run(main())
+
+
+def test_one_of_two_nodes_that_stop_together_says_so(tmp_path, caplog):
+    async def main():
+        async with Cluster(3, data=tmp_path) as cluster:
+            await asyncio.gather(cluster.stop_node("n1"), cluster.stop_node("n2"))
+
+    asyncio.run(main())
+    assert stop_warnings(caplog)
+
+
+def test_the_only_node_stops_silently(tmp_path, caplog):
+    with Node(data=tmp_path) as node:
+        node.ready()
+    assert stop_warnings(caplog) == []
+
+
+def test_a_ready_node_names_exactly_the_queues_that_refuse_sends(tmp_path):
+    async def main():
+        async with grown(tmp_path, ["n4", "n5"]) as (cluster, _, added):
+            for node in added:
+                await node.stop()
+            node = cluster.nodes["n1"]
+            async with node.client(timeout=5) as client:
+                sends = [client.send(queue, b"x") for queue in QUEUES]
+                results = await asyncio.gather(*sends, return_exceptions=True)
+            refusing = [
+                queue
+                for queue, result in zip(QUEUES, results, strict=True)
+                if isinstance(result, raftq.RaftqError)
+            ]
+            assert 0 < len(refusing) < len(QUEUES)
+            await node.ready()
+            await until_async(node.unavailable_queues, holds=refusing.__eq__)
+
+    asyncio.run(main())
