@@ -9,6 +9,7 @@ import pytest
 from compat_processes import spawn, wait_for
 
 from raftq.embedded import Node
+from raftq.errors import UnsupportedVersion
 
 pytestmark = [
     pytest.mark.cluster,
