@@ -6,78 +6,28 @@ nodes remain, so nodes that leave at the same time cannot all count on each othe
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from raftq.embedded.runtime import NodeRuntime
 from raftq.errors import (
-    Busy,
     ConnectionFailed,
     InvalidArgument,
-    NoQuorum,
     Outcome,
     RaftqError,
     Timeout,
 )
-from raftq.host.roster import is_removal
-from raftq.server import Node
+from raftq.server import is_removal
 from raftq.task_groups import cancel_all, start_task
-from raftq.wire import operations as ops
-
-if TYPE_CHECKING:
-    from raftq.embedded.runtime import NodeRuntime
 
 REFUSAL_SECONDS: Final = 5.0
 """How long a refusal that may pass is retried: enough for an election, or for links to come up."""
 _POLL_SECONDS: Final = 0.1
 
 
-# --- These run on the node's loop, and call the cluster with the node's own rights. -----------------
-
-
-async def check_removal(node: Node) -> None:
-    """Raise a RaftqError unless the node can be removed now, or its removal has begun."""
-    name, machine = node.config.name, node.metadata.machine
-    if machine is None:
-        raise Busy("the cluster has not formed yet")
-    if (own := machine.node(name)) is not None and own.departure == "remove":
-        return
-    responding = (await node.health.query_nodes()).nodes
-    down = [
-        each.name for each in machine.nodes() if each.is_staying and each.name not in responding
-    ]
-    if down:
-        raise NoQuorum(
-            f"it cannot reach {', '.join(down)}; bring every node back, or remove one that is gone "
-            "for good with client.cluster.remove(NAME)"
-        )
-    await node.calls.call(ops.REMOVE_NODE(name=name, dry_run=True))
-
-
-async def request_removal(node: Node) -> None:
-    await node.calls.call(ops.REMOVE_NODE(name=node.config.name, dry_run=False))
-
-
-async def removal_obstacle(node: Node) -> str:
-    """Return what the removal waits for. Raises: InvalidArgument if it was cancelled."""
-    name = node.config.name
-    progress = await node.calls.call(ops.CLUSTER_PROGRESS())
-    if name in progress["staying"]:
-        raise InvalidArgument("its removal was cancelled")
-    reasons = [progress["departing"].get(name, "it has not learned of its removal yet")]
-    reasons += [
-        f"group {step['group']} cannot move: {step['blocked']}"
-        for step in progress["steps"]
-        if step["blocked"]
-    ]
-    return "; ".join(reasons)
-
-
-# --- This runs in the application. ---------------------------------------------------------------
-
-
 class NodeDeparture:
     """One call of `leave()`. `is_stopped` tells whether the application has stopped the node meanwhile."""
 
-    def __init__(self, name: str, runtime: "NodeRuntime", is_stopped: Callable[[], bool]) -> None:
+    def __init__(self, name: str, runtime: NodeRuntime, is_stopped: Callable[[], bool]) -> None:
         self._name = name
         self._runtime = runtime
         self._is_stopped = is_stopped

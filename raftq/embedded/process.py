@@ -46,8 +46,8 @@ from raftq.env.service_output import buffer_output, exit_at_once
 from raftq.env.signals import exit_after, stop_on_signal, survive_hangup
 from raftq.env.stdio import prepare_streams
 from raftq.env.threads import Promise, RealThread, unpatched_popen
-from raftq.host.roster import is_removal
 from raftq.observability.logs import configure, logger
+from raftq.server import is_removal
 
 _log = logger("raftq.embedded")
 

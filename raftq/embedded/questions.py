@@ -1,22 +1,64 @@
-"""What an application can ask its node. The answers are JSON values, because it may be in another process."""
+"""What an application can ask its node. The answers are JSON values, because it may be in another process.
+
+They run on the node's loop, and call the cluster with the node's own rights, so they need no credentials.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from raftq.embedded import leaving
 from raftq.embedded.readiness import unavailable_queues
-from raftq.errors import Busy, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument, NoQuorum, UnsupportedVersion
 from raftq.server import Node
+from raftq.wire import operations as ops
 
 ANSWER_SECONDS: Final = 10.0
 """A node that stops never completes its requests, so each answer needs a limit."""
 
+
+async def _check_removal(node: Node) -> None:
+    """Raise a RaftqError unless the node can be removed now, or its removal has begun."""
+    name, machine = node.config.name, node.metadata.machine
+    if machine is None:
+        raise Busy("the cluster has not formed yet")
+    if (own := machine.node(name)) is not None and own.departure == "remove":
+        return
+    responding = (await node.health.query_nodes()).nodes
+    down = [
+        each.name for each in machine.nodes() if each.is_staying and each.name not in responding
+    ]
+    if down:
+        raise NoQuorum(
+            f"it cannot reach {', '.join(down)}; bring every node back, or remove one that is gone "
+            "for good with client.cluster.remove(NAME)"
+        )
+    await node.calls.call(ops.REMOVE_NODE(name=name, dry_run=True))
+
+
+async def _request_removal(node: Node) -> None:
+    await node.calls.call(ops.REMOVE_NODE(name=node.config.name, dry_run=False))
+
+
+async def _removal_obstacle(node: Node) -> str:
+    """Return what the removal waits for. Raises: InvalidArgument if it was cancelled."""
+    name = node.config.name
+    progress = await node.calls.call(ops.CLUSTER_PROGRESS())
+    if name in progress["staying"]:
+        raise InvalidArgument("its removal was cancelled")
+    reasons = [progress["departing"].get(name, "it has not learned of its removal yet")]
+    reasons += [
+        f"group {step['group']} cannot move: {step['blocked']}"
+        for step in progress["steps"]
+        if step["blocked"]
+    ]
+    return "; ".join(reasons)
+
+
 _QUESTIONS: Final[dict[str, Callable[[Node], Awaitable[Any]]]] = {
     "unavailable_queues": unavailable_queues,
-    "check_removal": leaving.check_removal,
-    "request_removal": leaving.request_removal,
-    "removal_obstacle": leaving.removal_obstacle,
+    "check_removal": _check_removal,
+    "request_removal": _request_removal,
+    "removal_obstacle": _removal_obstacle,
 }
 """Processes of different releases share a node, so a released name keeps its meaning."""
 

@@ -30,8 +30,7 @@ async def warn_of_lost_majorities(node: Node) -> None:
     lost = {
         each.group
         for each in quorums
-        if name in each.nodes.values()
-        and not each.is_majority(each.able(without=stopping))
+        if name in each.nodes.values() and not each.is_majority(each.able(without=stopping))
     }
     if lost:
         queues = sorted(each.name for each in machine.queues() if not lost.isdisjoint(each.groups))

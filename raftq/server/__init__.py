@@ -51,6 +51,7 @@ Invariants:
 
 from raftq.env.network import Address
 from raftq.host import Member
+from raftq.host.roster import is_removal
 from raftq.host.tuning import read_tuning
 from raftq.server.admin.discovery import REQUEST_SECONDS as SEED_SECONDS
 from raftq.server.buffers import read_buffer_memory
@@ -63,6 +64,7 @@ __all__ = [
     "Member",
     "Node",
     "NodeConfig",
+    "is_removal",
     "read_buffer_memory",
     "read_tuning",
 ]

@@ -108,12 +108,10 @@ def test_a_leave_is_refused_interrupted_and_finished(tmp_path, monkeypatch):
     async def main():
         async with grown(tmp_path, ["n4", "n5"]) as (cluster, client, [node, _]):
             cluster.kill_node("n2")
-            with (
-                monkeypatch.context() as patch,
-                pytest.raises(raftq.NoQuorum, match="cannot reach n2") as refusal,
-            ):
+            with monkeypatch.context() as patch:
                 patch.setattr(leaving, "REFUSAL_SECONDS", 0)
-                await node.leave()
+                with pytest.raises(raftq.NoQuorum, match="cannot reach n2") as refusal:
+                    await node.leave()
             assert refusal.value.outcome == "not_applied"
             with pytest.raises(raftq.InvalidArgument, match="not being drained"):
                 await client.cluster.wait("n4")
