@@ -2,10 +2,11 @@
 
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Literal
 
 from raftq import levels
+from raftq.deferred_dataclass import dataclass
 from raftq.env import Environment
 from raftq.env.network import Address, is_wildcard, own_host
 from raftq.host import Group, Host, Member

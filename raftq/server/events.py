@@ -1,9 +1,10 @@
 """A node's events, such as a won election. Components subscribe to them in their constructors."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Generic, TypeVarTuple
 
+from raftq.deferred_dataclass import dataclass
 from raftq.host import Group
 from raftq.ids import Micros
 

@@ -1,7 +1,8 @@
 """The settings that an operator gave a node, as far as the cluster may have stored other values."""
 
-from dataclasses import dataclass, field
+from dataclasses import field
 
+from raftq.deferred_dataclass import dataclass
 from raftq.env.network import Address
 
 

@@ -20,8 +20,7 @@ Rules:
    before a reset record, and would otherwise lack them after a rollback.
 """
 
-from dataclasses import dataclass
-
+from raftq.deferred_dataclass import dataclass
 from raftq.ids import Index
 from raftq.storage.index import FileLocation
 

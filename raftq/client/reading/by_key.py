@@ -15,7 +15,6 @@ Rules:
 """
 
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from raftq.batch import Batch, key_hash
@@ -28,6 +27,7 @@ from raftq.client.reading.partition import UnpackSettings, reader_target
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
+from raftq.deferred_dataclass import dataclass
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound, RaftqError
 from raftq.ids import Micros, Offset, Partition
 from raftq.limits import MAX_KEY_BYTES

@@ -14,9 +14,10 @@ Rules:
 
 from asyncio import TimerHandle
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Final
 
+from raftq.deferred_dataclass import dataclass
 from raftq.errors import RaftqError
 from raftq.host import Group
 from raftq.ids import Partition, QueueId
