@@ -34,7 +34,7 @@ CAMPAIGN_SEEDS = 200
 """A campaign of this many seeds without flags must cover every pair. Even the rarest comes up a few times."""
 FURTHER_SEEDS_MAX = 20
 """The most extra seeds that are run for missed pairs. About half of those chosen for a pair cover it."""
-_LONE_MODES = ("appends", "removal", "ageing", "failover", "programs", "copies")
+_LONE_MODES = ("appends", "removal", "ageing", "failover", "programs", "copies", "tasks")
 """The flags that combine with no other."""
 
 KindsOption = Annotated[
@@ -115,6 +115,10 @@ CopiesOption = Annotated[
         "--copies", help="Take backups and standbys from a primary that goes back in time."
     ),
 ]
+TasksOption = Annotated[
+    bool,
+    typer.Option("--tasks", help="Run tasks and flows through deploys, crashes and restores."),
+]
 BugOption = Annotated[
     str | None,
     typer.Option(help="Plant this known bug and run the scenario that detects it."),
@@ -136,6 +140,7 @@ class _Campaign(NamedTuple):
     removal: bool
     programs: bool = False
     copies: bool = False
+    tasks: bool = False
 
     def check(self) -> None:
         """Refuse flags that cannot be combined, such as those of the default mode with another mode."""
@@ -159,7 +164,7 @@ class _Campaign(NamedTuple):
         A flag that changes what a seed draws may rule out some.
         """
         modes = (self.bug, self.backups, self.progress, self.fleet, self.failover, self.ageing)
-        workloads = (self.appends, self.removal, self.programs, self.copies)
+        workloads = (self.appends, self.removal, self.programs, self.copies, self.tasks)
         is_restricted = any(modes) or any(workloads) or _flags(self.options)
         return seeds >= CAMPAIGN_SEEDS and not is_restricted
 
@@ -175,14 +180,15 @@ class _Campaign(NamedTuple):
         from raftq.sim.progress.conditions import draw_conditions  # noqa: PLC0415
         from raftq.sim.progress.run import run_progress  # noqa: PLC0415
         from raftq.sim.run import simulate as run_with_faults  # noqa: PLC0415
+        from raftq.sim.task_scenario import run_tasks  # noqa: PLC0415
 
         if self.bug is not None:
             return run_bug(self.bug, seed)
         table = self.options["table"]
         if self.ageing or self.programs:
             return (run_ageing if self.ageing else run_programs)(seed, table=table)
-        if self.copies:
-            return run_copies(seed, table=table)
+        if self.copies or self.tasks:
+            return (run_copies if self.copies else run_tasks)(seed, table=table)
         if self.progress:
             run = run_backups if self.backups else run_progress
             result = run(seed, self.conditions or draw_conditions(seed), table=table)
@@ -237,6 +243,7 @@ def simulate(
     programs: ProgramsOption = False,
     with_programs: WithProgramsOption = False,
     copies: CopiesOption = False,
+    tasks: TasksOption = False,
 ) -> None:
     """Run the real node and client code on simulated disks, networks and clocks.
 
@@ -284,6 +291,7 @@ def simulate(
     campaign = _Campaign(
         options, bug, backups, progress, _read_conditions(conditions), fleet, failover=failover,
         ageing=ageing, appends=appends, removal=removal, programs=programs, copies=copies,
+        tasks=tasks,
     )  # fmt: skip
     campaign.check()
     if lasting is not None:

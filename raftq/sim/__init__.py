@@ -8,7 +8,7 @@ The layers, highest first:
 
     bugs.py       known bugs, and the scenario that exposes each
     ageing/       finds leaks: under steady churn, files and objects must level off
-    *_scenario.py scripted scenarios for appends, copies, deliveries, old messages, outages, programs, idle groups, readers and removal
+    *_scenario.py scripted scenarios for appends, copies, deliveries, old messages, outages, programs, idle groups, readers, removal and tasks
     failover.py   one fault after another, during which every call must end in time
     fleet/        fleets of real workers, and the scheduling rules
     summary.py    totals over many runs
@@ -20,6 +20,7 @@ The layers, highest first:
     final.py      the checks after all faults are healed and the queues are drained
     scenario.py   the driver for scripted fault scenarios
     copies/       backups and standbys of a primary that goes back in time, and the clients' record
+    tasks/        an application of tasks and flows, and the model of what the task layer promises
     operators/    simulated operators: scaling, mistakes and recovery runbooks
     programs/     short programs on new clients, and the model of what a client promises
     workloads/    simulated client applications

@@ -32,6 +32,11 @@ def watching_settlement(message: BaseMessage) -> ContextAssignment[Settlement]:
     return ContextAssignment(_watched, Settlement(message))
 
 
+def note_acked(message: BaseMessage) -> None:
+    if (settlement := _watched.get()) is not None and settlement.message is message:
+        settlement.is_acked = True
+
+
 class BlockingMessage(BaseMessage):
     """A message from a blocking `Client`. Its fields are those of `Message`."""
 
@@ -53,8 +58,7 @@ class BlockingMessage(BaseMessage):
                 own.bridge.run(own.settle_ack([self]))
         elif not (own.bridge.is_running and own.settler.ack_nowait(self)):
             own.bridge.run(own.settle_ack([self]))
-        if (settlement := _watched.get()) is not None and settlement.message is self:
-            settlement.is_acked = True
+        note_acked(self)
 
     @documented_by(Message.nack)
     def nack(

@@ -1,0 +1,193 @@
+"""Builds each version of the two simulated services. Their tasks do what the call's script says, and record it."""
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Any, Final, NamedTuple
+
+from raftq.client.blocking.message import BlockingMessage, BridgedSettler, note_acked
+from raftq.jobs import Context, Jobs, Retry, Task, current
+from raftq.sim.tasks.model import catalog
+from raftq.sim.tasks.model.catalog import CHANGED_VERSION, FIRST_VERSION, SHOP, TASKS
+from raftq.sim.tasks.model.history import Alarm, Call, Fate, History, Report, Run
+
+DEAD_LETTER_QUEUE: Final = "dead"
+ROW_SECONDS: Final = 0.25
+ACTIONS: Final = ("REMIND", "DELETE")
+
+_WORK_SECONDS_MAX: Final = 0.8
+_CLIENT_TIMEOUT_SECONDS: Final = 60
+_ERRORS: Final[dict[Fate, Callable[[], Exception]]] = {
+    "failed": ConnectionError,
+    "failed for long": lambda: Retry(6),
+    "rejected": PermissionError,
+    "snoozed": lambda: Retry(0.3, count=False),
+}
+
+Body = Callable[..., Awaitable[Any]]
+
+
+@dataclass(slots=True)
+class Recorder:
+    """Has the history, which a restore replaces with an earlier one."""
+
+    history: History
+    now: Callable[[], float]
+    choose: random.Random
+
+
+class Service(NamedTuple):
+    """One version of one service, in one process."""
+
+    jobs: Jobs
+    tasks: dict[str, Task[..., Any]]
+    alarm: Task[..., Any]
+    action: type[IntEnum]
+
+
+class _Bodies:
+    """The code of all tasks in one process."""
+
+    def __init__(self, recorder: Recorder, process: str) -> None:
+        self._recorder = recorder
+        self._process = process
+
+    def raise_alarm(self, token: int, **values: object) -> None:
+        failure = current().failure
+        job_id = None if failure is None else failure.job_id
+        self._recorder.history.alarms.append(Alarm(token, job_id, values, self._recorder.now()))
+
+    async def run(self, token: int, **values: object) -> str:
+        recorder, job = self._recorder, current()
+        history = recorder.history
+        run = Run(
+            number=len(history.runs),
+            token=token,
+            job_id=job.id,
+            worker=self._process,
+            values=values,
+            began=recorder.now(),
+        )
+        history.runs.append(run)
+        try:
+            await self._work(history.calls[token], run, job)
+        finally:
+            run.ended = recorder.now()
+        run.ending = fate = self._next_fate(history.calls[token])
+        if fate != "succeeded":
+            error = _ERRORS[fate]()
+            raise error
+        return run.result
+
+    async def _work(self, call: Call, run: Run, job: Context) -> None:
+        if call.declared.acks_early:
+            assert job.message is not None
+            await _ack(job.message)
+            run.has_acked = True
+        if call.flow is not None:
+            run.previous = [await each.aresult(0) for each in await job.aprevious()]
+        if call.rows:
+            await self._report_rows(call, run, job)
+        await asyncio.sleep(self._recorder.choose.uniform(0, _WORK_SECONDS_MAX))
+
+    async def _report_rows(self, call: Call, run: Run, job: Context) -> None:
+        """Go on from the stored progress. A run that is to fail does only half of the rows that are left."""
+        if (progress := await job.aprogress()) is not None:
+            run.resumed = Report(progress.done, progress.cursor)
+        first = int(run.resumed.done) if run.resumed else 0
+        last = call.rows if self._next_fate(call) == "succeeded" else (first + call.rows) // 2
+        for done in range(first + 1, last + 1):
+            await asyncio.sleep(ROW_SECONDS)
+            job.report(done, of=call.rows, cursor=run.number)
+            run.reports.append((self._recorder.now(), Report(done, run.number)))
+
+    def _next_fate(self, call: Call) -> Fate:
+        history = self._recorder.history
+        ended = sum(run.ending != "interrupted" for run in history.runs_of(call.token))
+        is_repaired = self._recorder.now() >= history.repaired_at
+        return "succeeded" if is_repaired or ended >= len(call.fates) else call.fates[ended]
+
+
+async def _ack(message: BlockingMessage) -> None:
+    """Acknowledge as `message.ack` does, which would block the simulator's only thread."""
+    settler = message.source.settler
+    assert isinstance(settler, BridgedSettler)
+    await settler.bridge.run_async(settler.settle_ack([message]))
+    note_acked(message)
+
+
+def build_service(
+    recorder: Recorder, url: str, *, process: str, service: str, version: int
+) -> Service:
+    configuration = recorder.history.configuration
+    options: dict[str, object] = {
+        "backoff": "200ms",
+        "visibility_timeout": catalog.VISIBILITY_TIMEOUT,
+        "delivery_limit": catalog.QUEUE_DELIVERY_LIMIT,
+    }
+    if configuration.has_dead_letter_queue:
+        options["dead_letter_queue"] = DEAD_LETTER_QUEUE
+    jobs = Jobs(
+        url,
+        queue_options=options,
+        unknown_task_timeout=configuration.unknown_task_timeout,
+        timeout=_CLIENT_TIMEOUT_SECONDS,
+    )
+    bodies = _Bodies(recorder, process)
+    is_renumbered = service == SHOP and version != FIRST_VERSION
+    action_class: Any = IntEnum("Action", ("ARCHIVE",) * is_renumbered + ACTIONS)  # type: ignore[misc]
+
+    async def alarm(token: int, action: action_class, group: str) -> None:
+        bodies.raise_alarm(token, action=action.name, group=group)
+
+    async def work(token: int, action: action_class, group: str) -> str:
+        return await bodies.run(token, action=action.name, group=group)
+
+    async def bare(token: int, action: action_class, group: str) -> None:
+        await work(token, action, group)
+
+    alarm_task = jobs.task(name=f"{service}.alarm", queue=f"{service}-alarms")(alarm)
+    functions = {"bare": bare, **_changing_functions(bodies, version)}
+    tasks: dict[str, Task[..., Any]] = {}
+    for name, declared in TASKS.items():
+        if declared.service == service and version in declared.versions:
+            tasks[name] = jobs.task(
+                name=name,
+                queue=declared.queue,
+                key="{group}" if declared.has_key else None,
+                dedup_id="{group}" if declared.has_dedup_id else None,
+                unique="{group}" if declared.is_unique else None,
+                expires=declared.expires,
+                delivery_limit=catalog.DELIVERY_LIMIT,
+                reject_on=PermissionError,
+                on_failure=alarm_task if declared.has_on_failure else None,
+                keep_result=declared.keeps_result,
+            )(functions.get(name, work))
+        elif service == SHOP and declared.service != SHOP:
+            tasks[name] = jobs.remote(name, queue=declared.queue, keep_result=True)
+    return Service(jobs, tasks, alarm_task, action_class)
+
+
+def _changing_functions(bodies: _Bodies, version: int) -> dict[str, Body]:
+    """Return the tasks to which the changed version does what once moved an argument to another parameter."""
+
+    async def refund(token: int, cents: int = 0, fee: int = 0) -> str:
+        return await bodies.run(token, cents=cents, fee=fee)
+
+    async def first_refund(token: int, cents: int = 0) -> str:
+        return await bodies.run(token, cents=cents)
+
+    async def changed_refund(token: int, fee: int = 0, cents: int = 0) -> str:
+        return await bodies.run(token, fee=fee, cents=cents)
+
+    async def clean(token: int, notify: bool = False, hard_delete: bool = False) -> str:
+        return await bodies.run(token, notify=notify, hard_delete=hard_delete)
+
+    async def changed_clean(token: int, hard_delete: bool = False) -> str:
+        return await bodies.run(token, hard_delete=hard_delete)
+
+    if version == CHANGED_VERSION:
+        return {"refund": changed_refund, "clean": changed_clean}
+    return {"refund": first_refund if version == FIRST_VERSION else refund, "clean": clean}

@@ -1,0 +1,122 @@
+"""The documented caveats of the task layer, each a named allowance with its place in the manual.
+
+A *caveat* is a documented case in which raftq has accepted a call from an application with all its grants and keys,
+and yet a run is missing, extra or held up, or a value, state, result or progress is missing or misleading.
+A refusal, a cost, the meaning of an option and delivery at least once are none. A case counts once, however many
+pages name it, and each item of a list of cases counts.
+
+The model excuses a broken promise only through an allowance. No rule asks for one whose case the workload lacks,
+so that case fails a run.
+"""
+
+from enum import Enum, unique
+from typing import Final
+
+_GUARANTEES: Final = "GUARANTEES.md"
+_TASKS: Final = "reference/tasks.md"
+_FLOWS: Final = "reference/flows.md"
+_ABORTS: Final = "reference/aborts.md"
+_WORKERS: Final = "reference/workers.md"
+_FAILURES_GUIDE: Final = "guide/tasks/failures.md"
+_PROGRESS_GUIDE: Final = "guide/tasks/progress.md"
+_ABORTING_GUIDE: Final = "guide/tasks/aborting.md"
+_CANCELLING_GUIDE: Final = "guide/tasks/cancelling.md"
+
+
+@unique
+class Allowance(Enum):
+    """A caveat. Its value is a page below `docs`, and some words of the sentence that states it."""
+
+    def __init__(self, page: str, words: str) -> None:
+        self.page = page
+        self.words = words
+
+    # Attempts.
+    FIRST_CRASH_IS_NO_ATTEMPT = _TASKS, "a limit of 1 does not mean at most once"
+    OWN_LIMIT_READS_AS_REJECTED = _TASKS, "is dead with the reason `rejected`"
+    LOST_ATTEMPT_RUNS_ON = _GUARANTEES, "may still be running"
+    SUSPECT_HOLDS_SLOTS = _WORKERS, "starts nothing else"
+    MIRROR_IGNORES_RUN_NOW = _TASKS, "keep a scheduled job's original time"
+
+    # Dedup ids and unique jobs.
+    DEDUP_ID_OUTLASTS_CANCEL = _TASKS, "even if its job was cancelled"
+    DECORATOR_SPLITS_ID = _TASKS, "so a duplicate can run"
+    RENUMBERED_ID_DROPS_CALL = _TASKS, "an original that is still stored"
+    CANCEL_TAKES_ABSORBED_CALLS = _TASKS, "also cancels the calls that it has absorbed"
+    ABSORPTION_PASSES_UNKNOWN_KEY = _TASKS, "It can miss other tasks"
+    EXTRA_JOB_BEYOND_TOKENS = _TASKS, "the latest 16 tokens"
+    EXTRA_JOB_IF_PREFETCHED = _TASKS, "is prefetched by a worker"
+    EXTRA_JOB_IF_POSTPONED = _TASKS, "- waits for a newer worker"
+    EXTRA_JOB_IF_UNFIT = _TASKS, "no longer fits the task's parameters"
+    EXTRA_JOB_IF_CLASS_CHANGED = _TASKS, "has an argument whose class has changed"
+    EXTRA_JOB_IF_OLD = _TASKS, "is older than `results_ttl`"
+    EXTRA_JOB_IF_OFTEN_DELIVERED = _TASKS, "has had more deliveries than"
+    EXTRA_JOB_IF_RUN_EARLY = _TASKS, "no longer absorbs calls with its `deliver_at`"
+
+    # Deploys.
+    UNFIT_JOB_FAILS_IN_THE_END = _TASKS, "Then it fails like any other"
+    NEW_PARAMETER_TAKES_ARGUMENT = _TASKS, "looks like a rename"
+    CHANGED_VALIDATOR_FAILS_JOB = _TASKS, "After a changed validator, it fails"
+    REMOTE_MEMBER_READ_BY_VALUE = _TASKS, "do not give a removed member's number"
+    DIGEST_IS_UNREADABLE = _TASKS, "A reader whose classes have changed then cannot read it"
+    LARGE_CALL_READ_BY_POSITION = _TASKS, "reads it by values and positions"
+    FOREIGN_CALL_READ_BY_VALUE = _TASKS, "do not renumber an enum that it uses"
+    RESULT_LOSES_FIELD = _TASKS, "may lose a field that the reader lacks"
+    RESULT_IS_UNREADABLE = _TASKS, "`unreadable_result`"
+
+    # States and results.
+    RESULT_IS_UNSTORABLE = _TASKS, "`unstorable_result`"
+    FULL_DISK_FORGETS_JOB = _TASKS, "It forgets sooner if the disk fills up"
+    EARLY_ACK_HAS_NO_OUTCOME = _TASKS, "acknowledges a job before its task has ended"
+    FORWARDING_LOSES_ERROR = _TASKS, "only `keep_result` preserves its error"
+    OLD_JOB_STAYS_DEAD = _TASKS, "stays dead until the copy succeeds"
+    OLD_JOB_MISSES_SUCCESS = _TASKS, "sees the success only if"
+    RECOVERY_REUSES_POSITION = _GUARANTEES, "a forced recovery can give a lost job's position"
+
+    # on_failure.
+    SUCCESS_AFTER_ON_FAILURE = _FAILURES_GUIDE, "and may even succeed"
+    EXPIRY_HAS_NO_ON_FAILURE = _FAILURES_GUIDE, "The job expires while it waits"
+    LAST_CRASH_HAS_NO_ON_FAILURE = _FAILURES_GUIDE, "the last attempt that the *queue* allows"
+    UNKNOWN_TASK_HAS_NO_ON_FAILURE = _TASKS, "does not know its `on_failure` either"
+    ON_FAILURE_AHEAD_OF_EXPIRY = _TASKS, "the job stays `delayed` until it expires"
+    ON_FAILURE_DROPPED_BY_OPTIONS = _TASKS, "can drop a call"
+    ON_FAILURE_LACKS_FAILURE = _TASKS, "if the arguments leave no space"
+    UNSENT_ON_FAILURE_BLOCKS_KEY = _TASKS, "stays in flight and blocks its key"
+
+    # Cancellations and aborts.
+    PREFETCHED_JOB_IS_NOT_CANCELLED = _CANCELLING_GUIDE, "is not cancelled, even if it is only"
+    SUCCESS_BEATS_ABORT = _ABORTING_GUIDE, "returns before the abort reaches it"
+    PLAIN_TASK_IGNORES_ABORT = _ABORTING_GUIDE, "If it never reports, it runs to its end"
+    FAILURE_BEATS_ABORT = _ABORTS, "fails for good in that time"
+    ABORTED_JOB_IS_DEAD = _ABORTS, "An aborted job is dead at first"
+    COPY_IGNORES_ABORT = _ABORTS, "runs in spite of the abort"
+    OTHER_SUBSCRIPTION_PREVENTS_CANCEL = _ABORTS, "another subscription has received"
+    THREAD_OUTLASTS_ABORT = _ABORTS, "does not stop a thread"
+    ABORT_STAYS_IN_ITS_CLUSTER = _ABORTS, "repeat an abort that was still pending"
+    RECORD_LAPSES = _ABORTS, "it lapses only if"
+
+    # Progress.
+    CRASH_LOSES_REPORTS = _GUARANTEES, "A crash loses the reports"
+    ATTEMPTS_OVERLAP = _PROGRESS_GUIDE, "Two attempts can overlap"
+    COPY_HAS_NO_PROGRESS = _ABORTS, "is a new job, without progress"
+    LAST_REPORT_HOLDS_SLOT = _ABORTS, "waits up to ten seconds for its last report"
+    FORK_LOSES_REPORTS = _ABORTS, "has forked are not stored"
+    PROGRESS_BLOCKS_LOOP = _ABORTS, "blocks the other async tasks"
+
+    # Flows.
+    CALLS_IN_DOUBT = _FLOWS, '"may have been sent"'
+    SUCCESS_FORGOTTEN = _FLOWS, "Workers are absent for most of `results_ttl`"
+    SUCCESS_NEVER_COPIED = _FLOWS, "Members run where no worker takes flows"
+    EARLY_ACK_KILLS_FLOW = _FLOWS, "without an outcome, the flow is dead"
+    UNDECLARED_MEMBER_PASSES_AT_ACK = _FLOWS, "goes on, unless a failure is stored by then"
+    RETURNED_MEMBER_IS_NOT_AWAITED = _FLOWS, "unless it returns from a `dead_letter_queue`"
+    UNSENDABLE_MEMBER_KILLS_FLOW = _FLOWS, "waits for another worker for `unknown_task_timeout`"
+    FLOW_ON_FAILURE_UNSENT = _FLOWS, "If it cannot be sent, the flow's error says so"
+    FLOW_ON_FAILURE_TWICE = _FLOWS, "It can be enqueued twice"
+    STEP_STARTS_DESPITE_ABORT = _GUARANTEES, "its jobs may start before they are aborted"
+    ABORTED_FLOW_SUCCEEDS = _FLOWS, "it may succeed"
+    ABORT_IN_DOUBT_NEEDS_WORKER = _FLOWS, "unless a step is in doubt"
+    PLAIN_REDRIVE_DIES_AGAIN = _FLOWS, "the flow dies again"
+    PURGE_LEAVES_MEMBERS = _FLOWS, "the members that are sent go on"
+    DELETED_JOURNAL_RESTARTS_FLOW = _FLOWS, "A flow whose journal is deleted begins again"
+    PREVIOUS_HAS_NO_PROGRESS = _FLOWS, "have no `progress()`"

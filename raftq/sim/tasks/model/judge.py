@@ -1,0 +1,16 @@
+"""Applies all rules of the model to the history of a finished run."""
+
+from raftq.sim.tasks.model.attempts import check_attempts
+from raftq.sim.tasks.model.flows import check_flows
+from raftq.sim.tasks.model.history import History
+from raftq.sim.tasks.model.progress import check_progress
+from raftq.sim.tasks.model.sharing import check_sharing
+from raftq.sim.tasks.model.verdict import Verdict
+from raftq.sim.tasks.model.views import check_views
+
+
+def judge(history: History) -> Verdict:
+    verdict = Verdict()
+    for check in (check_attempts, check_progress, check_sharing, check_views, check_flows):
+        check(history, verdict)
+    return verdict

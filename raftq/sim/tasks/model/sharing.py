@@ -1,0 +1,116 @@
+"""The model's rules for calls that have a key, a dedup id or a `unique` value in common."""
+
+import itertools
+from collections import defaultdict
+
+from raftq.sim.tasks.model import causes
+from raftq.sim.tasks.model.allowances import Allowance
+from raftq.sim.tasks.model.catalog import DAY
+from raftq.sim.tasks.model.history import Call, History
+from raftq.sim.tasks.model.verdict import Verdict
+
+
+def check_sharing(history: History, verdict: Verdict) -> None:
+    groups: dict[tuple[str, object], list[Call]] = defaultdict(list)
+    for call in history.calls.values():
+        groups[call.task, call.group].append(call)
+        _check_own_job(history, verdict, call)
+    for calls in groups.values():
+        declared = calls[0].declared
+        for earlier, later in itertools.combinations(calls, 2):
+            if declared.has_key:
+                _check_key(history, verdict, earlier, later)
+            if declared.has_dedup_id:
+                _check_dedup_id(history, verdict, earlier, later)
+        if declared.is_unique:
+            for call in calls:
+                _check_unique_runs(history, verdict, call)
+                _check_absorption(history, verdict, call, calls)
+
+
+def _check_own_job(history: History, verdict: Verdict, call: Call) -> None:
+    may_share = call.declared.has_dedup_id or call.declared.is_unique
+    strangers = [
+        other
+        for other in history.sharing_job(call)
+        if other is not call
+        and not (may_share and (other.task, other.group) == (call.task, call.group))
+    ]
+    verdict.require("a call gets its own job", not strangers, call, *strangers)
+
+
+def _check_key(history: History, verdict: Verdict, earlier: Call, later: Call) -> None:
+    is_ordered = earlier.flow is None and earlier.ended < later.began
+    for first, second in itertools.product(
+        history.runs_of(earlier.token), history.runs_of(later.token)
+    ):
+        is_retried = causes.is_retried(history, earlier, earlier.began, first.began)
+        may_be_second = not is_ordered or is_retried
+        is_in_turn = first.ended <= second.began or (may_be_second and second.ended <= first.began)
+        is_in_turn = is_in_turn or verdict.allows(
+            Allowance.LOST_ATTEMPT_RUNS_ON,
+            causes.may_be_lost(history, first) or causes.may_be_lost(history, second),
+        )
+        verdict.require("a key's jobs run in turn", is_in_turn, first, second)
+
+
+def _check_dedup_id(history: History, verdict: Verdict, earlier: Call, later: Call) -> None:
+    opened = min(each.began for each in history.sharing_job(earlier))
+    is_same_job = earlier.job_id == later.job_id
+    if later.ended - opened < DAY:
+        verdict.require("a dedup id has one job", is_same_job, earlier, later)
+        have_both_run = history.runs_of(earlier.token) and history.runs_of(later.token)
+        verdict.require("a dedup id has one job", not have_both_run, earlier, later)
+    elif later.began - opened > 2 * DAY:
+        verdict.require("a dedup id lapses", not is_same_job, earlier, later)
+
+
+def _check_unique_runs(history: History, verdict: Verdict, call: Call) -> None:
+    """Every call is followed by a run, which has therefore read all that came before the call."""
+    if not any(look.is_last and look.token == call.token for look in history.looks):
+        return
+    is_followed = any(run.began >= call.began for run in causes.runs_for(history, call))
+    is_followed = is_followed or verdict.allows(
+        Allowance.CANCEL_TAKES_ABSORBED_CALLS,
+        any(
+            command.is_stop and (command.ended >= call.began or not command.is_confirmed)
+            for command in causes.commands_for(history, call)
+        ),
+    )
+    verdict.require("a unique call is followed by a run", is_followed, call)
+
+
+def _check_absorption(history: History, verdict: Verdict, call: Call, group: list[Call]) -> None:
+    """A call makes no job while an equal one waits for certain."""
+    if history.sharing_job(call) != [call]:
+        return
+    for waiting in group:
+        is_equal = waiting.delay == call.delay and waiting.ended < call.began
+        has_begun = any(run.began <= call.ended for run in causes.runs_for(history, waiting))
+        is_touched = any(each.began <= call.ended for each in causes.commands_for(history, waiting))
+        is_due = causes.first_due(history, waiting) <= call.ended
+        if not is_equal or has_begun or is_touched or (call.delay and is_due):
+            continue
+        is_mixed = any(
+            other.version != call.version
+            and waiting.began <= other.ended
+            and other.began <= call.ended
+            for other in group
+        )
+        is_excused = (
+            verdict.allows(Allowance.EXTRA_JOB_IF_OLD, call.ended - waiting.began >= DAY)
+            or verdict.allows(Allowance.EXTRA_JOB_IF_CLASS_CHANGED, is_mixed)
+            or verdict.allows(
+                Allowance.EXTRA_JOB_IF_PREFETCHED, is_due and _has_worker(history, waiting, call)
+            )
+        )
+        verdict.require("a waiting job absorbs a call", is_excused, waiting, call)
+
+
+def _has_worker(history: History, waiting: Call, call: Call) -> bool:
+    return any(
+        worker.service == call.declared.service
+        and worker.began <= call.ended
+        and waiting.began <= worker.ended + causes.RECOVERY_SECONDS
+        for worker in history.workers
+    )
