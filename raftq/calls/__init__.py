@@ -11,7 +11,8 @@ Formats and names
     reading      reads any message as a job, if it is one
     ids          the id of a job
     names        parses the ids and positions by which users name a message
-    seen         a job together with its state
+    job_state    decides a job's state from its status and its records
+    seen         a job together with its message
     timing       computes when a schedule fires
     flows        the stored data of flows (workflows): their steps and their progress
 Listing and finding

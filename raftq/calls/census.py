@@ -121,7 +121,7 @@ class JobCensus:
         in_use = sorted(filter(may_hold_messages, queues), key=_trouble, reverse=True)
         self.coverage = {stats.name: QueueCoverage(stats) for stats in in_use}
         self.successes = {
-            stats.name: SuccessSearch(scan, stats.name)
+            stats.name: SuccessSearch(scan, stats.name, reads_records=False)
             for stats in sorted(queues, key=_search_order)
             if may_have_successes(stats)
         }

@@ -7,7 +7,6 @@ Rules:
 1. An id is `queue:partition:offset:token`. The message at that position is the job only if it has the same
    token, because positions are reused.
 2. While a job's queue exists, reading its record needs the receive permission on that queue and on the log.
-3. A record counts only if its log belongs to the application of the job's queue.
 """
 
 from collections.abc import Callable, Iterable
@@ -16,22 +15,19 @@ from typing import Final, NamedTuple
 
 from raftq.calls.format import Call
 from raftq.calls.ids import JobId, not_found
-from raftq.calls.log_names import RESULTS_LOG, is_application_log
+from raftq.calls.job_state import JobState, latest_record, state_of
+from raftq.calls.log_names import is_application_log
 from raftq.calls.member_errors import MemberErrors
-from raftq.calls.ownership import QueuesByName, belongs_to, by_name, owner_of
-from raftq.calls.records import ResultRecord, explaining_record, read_records
+from raftq.calls.records import ResultRecord, state_at
 from raftq.calls.scan import FOREIGN_MAX, JobScan, ScanLeg, legs_of
-from raftq.calls.seen import STATES, MessageLocation, SeenJob, in_own_queue, state_of
+from raftq.calls.seen import STATES, MessageLocation, SeenJob, in_own_queue
+from raftq.client.administration.message_status import UNKNOWN
 from raftq.client.client import AsyncClient
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
-from raftq.client.results import (
-    DEFAULT_SUBSCRIPTION,
-    QueueSummary,
-    require_complete,
-)
+from raftq.client.results import DEFAULT_SUBSCRIPTION, require_complete
 from raftq.client.stored import read_stored
 from raftq.endings import FORWARDED
-from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFound, RaftqError
+from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFound
 from raftq.flow_queues import holds_flows
 
 _FINISHED_MAX: Final = 20_000
@@ -54,6 +50,14 @@ class JobDetails(NamedTuple):
     """A flow's error, with those of its failed jobs that the user may read."""
 
     @property
+    def cause(self) -> str:
+        """Why it is dead or discarded."""
+        if self.seen is None or self.state == "succeeded":
+            return ""
+        is_acked_early = self.seen.state == "succeeded"
+        return "acknowledged early" if is_acked_early else self.seen.cause
+
+    @property
     def error(self) -> str:
         """The job's last error. A record has the whole text, which the queue may have truncated."""
         if self.flow_error:
@@ -69,7 +73,7 @@ class JobFinder:
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
         self._scan = JobScan(client)
-        self._queues: list[QueueSummary] | None = None
+        self._results = self._scan.results
 
     async def at(self, place: MessageLocation) -> SeenJob | None:
         """Return the job whose message is now at a position, if any."""
@@ -98,9 +102,8 @@ class JobFinder:
             job = await self._after_forwarding(job_id, job) or job
         if job is not None:
             return await self.details_of_job(job)
-        records, problem = await self._records(job_id.queue, job_id.token, job_id.token)
-        own = [each for each in records if each.place == _place_of(job_id)]
-        if details := _remembered(str(job_id), own):
+        records, problem = await self._results.read(job_id.queue, job_id.token, job_id.token)
+        if details := _remembered(str(job_id), _place_of(job_id), records):
             return await self._with_member_errors(details)
         error = not_found(job_id)
         raise JobNotFound(f"{error}; {problem}") if problem else error
@@ -110,46 +113,40 @@ class JobFinder:
 
         A record in the log of results gives the position. Without a record, the queues are searched.
         """
-        records, _ = await self._records(queue, call_id, call_id)
+        records, _ = await self._results.read(queue, call_id, call_id)
         records = [each for each in records if each.place and queue in {None, each.place.queue}]
-        if records:
-            record = records[-1]
-            assert record.place is not None
-            queue = record.place.queue
-            job = await self.at(record.place)  # This also applies rule 2.
-            if job and (job.call_id == call_id or _is_original(job, record)):
+        place = records[-1].place if records else None
+        if place is not None:
+            queue = place.queue
+            job = await self.at(place)  # This also applies rule 2.
+            if job and (job.call_id == call_id or _is_original(job, records[-1])):
                 return await self.by_id(job.id)
-        names = [queue] if queue else [each.name for each in await self._listed_queues()]
+        names = [queue] if queue else [each.name for each in await self._results.listed_queues()]
         job = await self._search(names, lambda job: call_id in {job.call_id, job.id.token})
         if job is not None:
             return await self.details_of_job(job)
-        if details := _remembered(call_id, records):
+        if place is not None and (details := _remembered(call_id, place, records)):
             return await self._with_member_errors(details)
         # The job may be in a queue that was not listed.
-        require_complete(await self._listed_queues())
+        require_complete(await self._results.listed_queues())
         raise JobNotFound(
             f"no job with the id {call_id!r} is unfinished, dead or recent, or has a result in the cluster"
         )
 
     async def details_of_job(self, job: SeenJob) -> JobDetails:
         """Combine a job with the record that explains its state, if there is one."""
-        record, problem = None, ""
-        if job.state in {"succeeded", "dead", "retrying", "unknown"}:
-            records, problem = await self._records(job.place.queue, job.id.token, job.call_id)
-            own = [
-                each
-                for each in records
-                if each.place in {None, job.place} and each.call_id in {None, job.call.id}
-            ]
-            record = explaining_record(own, job.state, job.detail.delivery_count)
+        state: JobState[ResultRecord] = JobState(job.state)
+        problem = ""
+        if job.state in {"succeeded", "dead", "retrying", "unknown"}:  # The others show no record.
+            state, problem = await self._results.state_of(job)
         details = JobDetails(
             id=str(job.id),
             queue=job.place.queue,
             task=job.call.task,
-            state=record.job_state if record and job.state == "unknown" else job.state,
+            state=state.name,
             call=job.call,
             seen=job,
-            record=record,
+            record=state.record,
             problem=problem,
         )
         return await self._with_member_errors(details)
@@ -250,36 +247,6 @@ class JobFinder:
                 return job
         return next(iter(copies), None)
 
-    async def _records(
-        self, queue: str | None, token: str, call_id: str
-    ) -> tuple[list[ResultRecord], str]:
-        """Return a job's records, or else the reason why a log that may have some cannot be read."""
-        problem = ""
-        queues = by_name(await self._listed_queues())
-        logs = list(queues) if queue is None else [owner_of(queue, queues) + RESULTS_LOG]
-        for log in sorted(logs, key=len, reverse=True):
-            if not log.endswith(RESULTS_LOG) or log not in queues:
-                continue
-            try:
-                records = await read_records(self._client, log, token=token, call_id=call_id)
-            except RaftqError as error:
-                problem = problem or f"the log of results cannot be read: {error}"
-                continue
-            if own := [each for each in records if _is_own_record(each, log, queues)]:
-                return own, ""
-        return [], problem
-
-    async def _listed_queues(self) -> list[QueueSummary]:
-        if self._queues is None:
-            self._queues = await self._client.list_queues()
-        return self._queues
-
-
-def _is_own_record(record: ResultRecord, log: str, queues: QueuesByName) -> bool:
-    """Return whether a record names no queue, or one of its log's application (rule 3)."""
-    place = record.place
-    return place is None or belongs_to(log.removesuffix(RESULTS_LOG), place.queue, queues)
-
 
 def _place_of(job_id: JobId) -> MessageLocation:
     return MessageLocation(job_id.queue, job_id.partition, job_id.offset)
@@ -296,12 +263,18 @@ def _is_original(job: SeenJob, duplicate: ResultRecord) -> bool:
     return is_same_queue and duplicate.original == job.call.shared_id(job.place.offset)
 
 
-def _remembered(job_id: str, records: list[ResultRecord]) -> JobDetails | None:
+def _remembered(
+    job_id: str, place: MessageLocation, records: list[ResultRecord]
+) -> JobDetails | None:
     """Describe a job of which only records are left."""
-    record = explaining_record(records, "unknown", 0)
-    if record is None or record.place is None:
+    last = latest_record(each for each in records if each.place == place)
+    if last is None:
+        return None
+    state = state_at(place, UNKNOWN, records, last.call_id)
+    record = state.record
+    if record is None or (state.name == "unknown" and not record.trace):
         return None
     call = None
     if record.args is not None:
         call = Call(task=record.task, args=record.args, kwargs=record.kwargs)
-    return JobDetails(job_id, record.place.queue, record.task, record.job_state, call, None, record)
+    return JobDetails(job_id, place.queue, record.task, state.name, call, None, record)

@@ -2,7 +2,7 @@
 
 The position finds the message without an index. Positions are reused, as by a queue that is created
 again, and are easy to guess. So an id counts only if the message or its record has the same token.
-The token of a job with a dedup id can recur too; see rule 4 in `raftq.jobs.outcomes`.
+The token of a job with a dedup id can recur too; see rule 4 in `raftq.calls.job_state`.
 """
 
 import hashlib

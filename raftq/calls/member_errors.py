@@ -14,6 +14,7 @@ from raftq.calls.format import call_id
 from raftq.calls.grants import current_user
 from raftq.calls.ids import JobId
 from raftq.calls.job_logs import ApplicationInfo
+from raftq.calls.job_state import job_state
 from raftq.calls.log_names import FLOWS_QUEUE, RESULTS_LOG
 from raftq.calls.ownership import OwnerLookup
 from raftq.calls.reading import call_in
@@ -123,10 +124,9 @@ class MemberErrors:
     async def _recorded_error(self, log: str, job: JobId, status: MessageStatus) -> str:
         """Return the error in the application's own log of results, unless a later attempt has failed."""
         records = await read_records(self._client, log, token=job.token, call_id=job.token)
-        deaths = [each for each in records if each.id == str(job) and each.job_state == "dead"]
-        if not deaths or (status.error and deaths[-1].delivery_count < status.delivery_count):
-            return ""
-        return deaths[-1].error
+        death = MessageStatus("dead", delivery_count=status.delivery_count if status.error else 0)
+        record = job_state(death, [each for each in records if each.id == str(job)]).record
+        return "" if record is None else record.error
 
 
 async def with_member_errors(

@@ -4,20 +4,32 @@
 are read.
 """
 
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
 from raftq.calls.decoding import abridged, decode_record
+from raftq.calls.grants import current_user
 from raftq.calls.ids import JobId
-from raftq.calls.seen import MessageLocation
+from raftq.calls.job_state import JobState, Status, job_state
+from raftq.calls.log_names import RESULTS_LOG
+from raftq.calls.ownership import QueuesByName, belongs_to, by_name, owner_of
+from raftq.calls.seen import MessageLocation, SeenJob
 from raftq.client.client import BaseClient
-from raftq.errors import InvalidArgument, JobNotFound, QueueNotFound
+from raftq.client.results import QueueSummary
+from raftq.errors import InvalidArgument, JobNotFound, QueueNotFound, RaftqError
+from raftq.security.permissions import User
 
 _RECORDS_MAX: Final = 20
 """The newest that are read of a job. Each attempt writes one or two, and the last ones count."""
-_STATES: Final = {"acked": "succeeded", "SUCCESSFUL": "succeeded", "dead": "dead", "FAILED": "dead"}
+_DJANGO_STATES: Final = {"SUCCESSFUL": "succeeded", "FAILED": "dead", "RUNNING": "running"}
+
+
+def django_state(status: str, *, has_errors: bool) -> str:
+    """Return the job state that the status in a Django task's record stands for."""
+    return _DJANGO_STATES.get(status, "retrying" if has_errors else "ready")
 
 
 class _RecordedPosition(msgspec.Struct):
@@ -36,7 +48,8 @@ class ResultRecord(msgspec.Struct, kw_only=True):
     # Of `raftq.jobs`:
     call_id: str | None = None
     sent_at: float = 0.0
-    state: str = ""
+    queue_id: int = 0
+    state: str = "acked"
     value: Any = None
     reason: str = ""
     error: str = ""
@@ -49,6 +62,7 @@ class ResultRecord(msgspec.Struct, kw_only=True):
     errors: list[tuple[str, str]] = []
     position: _RecordedPosition | None = None
     original: str | None = None
+    is_acked_early: bool = False
 
     body: bytes = b""
     """The stored record, which `read_records` adds. The other fields may be abridged."""
@@ -61,7 +75,13 @@ class ResultRecord(msgspec.Struct, kw_only=True):
 
     @property
     def job_state(self) -> str:
-        return _STATES.get(self.state or self.status, "unknown")
+        if self.status:
+            return django_state(self.status, has_errors=bool(self.errors))
+        return "succeeded" if self.state == "acked" else "dead"
+
+    @property
+    def may_be_acked_early(self) -> bool:
+        return self.is_acked_early or not self.status  # Only Django's records say.
 
     @property
     def has_result(self) -> bool:
@@ -104,23 +124,87 @@ async def read_records(
 def _decode(body: bytes) -> ResultRecord:
     record = decode_record(abridged(body, ResultRecord), ResultRecord, max_values=None)
     record.body = body
+    if record.position is not None:
+        record.queue_id = record.position.queue_id
     return record
 
 
-def explaining_record(
-    records: list[ResultRecord], state: str, delivery_count: int
-) -> ResultRecord | None:
-    """Return the record that explains a job's state. The queue decides that state; a record only adds detail."""
-    ended = [each for each in records if each.job_state != "unknown" or each.trace]
-    if state == "succeeded":
-        ended = [each for each in ended if each.job_state == "succeeded"]
-    elif state in {"dead", "retrying"}:
-        # The traceback of an earlier attempt may be of another error.
-        ended = [
+def state_at(
+    place: MessageLocation, status: Status, records: Sequence[ResultRecord], call_id: str | None
+) -> JobState[ResultRecord]:
+    """Return the state of the job at a position, from the records under its keys."""
+    own, copies = [], []
+    for record in records:
+        if record.call_id not in {None, call_id}:
+            continue
+        if record.place is None or record.place == place:
+            own.append(record)
+        elif record.place.queue == place.queue:
+            copies.append(record)
+    return job_state(status, own, copies)
+
+
+class ResultLogs:
+    """Reads jobs' records for one command or page. Its methods raise `RaftqError` if no queue can be listed.
+
+    A record counts only if its log belongs to the application of the queue that it names.
+    """
+
+    def __init__(self, client: BaseClient[Any]) -> None:
+        self._client = client
+        self._listed: list[QueueSummary] | None = None
+        self._queues: QueuesByName = {}
+        self._user: User | None = None
+        self._unreadable: dict[str, str] = {}
+        """By log, why a read has failed. A list would otherwise wait for each job's."""
+
+    async def listed_queues(self) -> list[QueueSummary]:
+        if self._listed is None:
+            self._listed = await self._client.list_queues()
+            self._queues = by_name(self._listed)
+        return self._listed
+
+    async def read(
+        self, queue: str | None, token: str, call_id: str
+    ) -> tuple[list[ResultRecord], str]:
+        """Return a job's records, or else the reason why a log that may have some cannot be read."""
+        await self.listed_queues()
+        problem, queues = "", self._queues
+        logs = list(queues) if queue is None else [owner_of(queue, queues) + RESULTS_LOG]
+        for log in sorted(logs, key=len, reverse=True):
+            if not log.endswith(RESULTS_LOG) or log not in queues:
+                continue
+            if own := await self._read_log(log, token, call_id):
+                return own, ""
+            problem = problem or self._unreadable.get(log, "")
+        return [], problem
+
+    async def _read_log(self, log: str, token: str, call_id: str) -> list[ResultRecord]:
+        if log in self._unreadable:
+            return []
+        try:
+            records = await read_records(self._client, log, token=token, call_id=call_id)
+        except RaftqError as error:
+            self._unreadable[log] = f"the log of results cannot be read: {error}"
+            return []
+        prefix = log.removesuffix(RESULTS_LOG)
+        return [
             each
-            for each in ended
-            if each.job_state != "succeeded" and each.delivery_count >= delivery_count
+            for each in records
+            if each.place is None or belongs_to(prefix, each.place.queue, self._queues)
         ]
-    elif state != "unknown":
-        return None
-    return max(reversed(ended), key=lambda each: (each.sent_at, each.delivery_count), default=None)
+
+    async def may_read(self, queue: str) -> bool:
+        """Return whether the queue's application has a log that the user may read.
+
+        A list checks this first, because its refused requests would fill the audit trail.
+        """
+        await self.listed_queues()
+        self._user = self._user or await current_user(self._client)
+        log = owner_of(queue, self._queues) + RESULTS_LOG
+        return log in self._queues and self._user.may("receive", log)
+
+    async def state_of(self, job: SeenJob) -> tuple[JobState[ResultRecord], str]:
+        """Return a job's state, and the reason why it may lack a record."""
+        records, problem = await self.read(job.place.queue, job.id.token, job.call_id)
+        return state_at(job.place, job.detail, records, job.call.id), problem

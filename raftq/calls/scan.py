@@ -10,9 +10,11 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from raftq.calls.job_state import state_of
 from raftq.calls.log_names import is_application_log
 from raftq.calls.member_errors import MemberErrors
 from raftq.calls.reading import begins_like_call, call_in
+from raftq.calls.records import ResultLogs
 from raftq.calls.seen import (
     MessageLocation,
     SeenJob,
@@ -20,7 +22,6 @@ from raftq.calls.seen import (
     forwarded,
     in_own_queue,
     origin_of,
-    state_of,
 )
 from raftq.client.client import AsyncClient
 from raftq.client.message import detach
@@ -123,6 +124,7 @@ class JobScan:
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
+        self.results = ResultLogs(client)
         self.denied: list[str] = []
         """The dead-letter queues that were left out, because the user may not receive from them."""
         self._targets: dict[str, str | None] = {}

@@ -1,7 +1,6 @@
 """Describes a job as the dashboard and `raftq job` show it: its call, its location and its state.
 
-The states of messages get the names that users of tasks know: a message in flight is a "running" job, and an
-acknowledged one has "succeeded". The module also formats a call's arguments.
+The module also formats a call's arguments.
 """
 
 import json
@@ -11,6 +10,7 @@ from typing import Final, NamedTuple
 from raftq.calls.decoding import TOO_LARGE, decoded_bytes
 from raftq.calls.format import Call, call_id_at
 from raftq.calls.ids import JobId
+from raftq.calls.job_state import state_of
 from raftq.calls.log_names import is_application_log
 from raftq.calls.reading import call_in, cause_of_death
 from raftq.calls.value_limits import NestedTooDeeply, check_values
@@ -18,7 +18,7 @@ from raftq.client.message import BaseMessage
 from raftq.client.message_walk import MessageStateRange, WalkedMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION, Attempt, DeadLetter
-from raftq.endings import CANCELLED, FORMER_DEAD_LETTERS
+from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.failures import UNKNOWN_TASK, failures_before_death, is_failure, is_given_up
 from raftq.limits import MAX_QUEUE_NAME, MAX_REASON_BYTES, MAX_SHOWN_NESTING
 from raftq.reserved_names import DEAD_HEADER_PREFIX
@@ -28,7 +28,6 @@ STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
 LISTED_STATES: Final = (*STATES, "succeeded")
 WAITING: Final = ("ready", "scheduled", "retrying")
 
-_NAMES: Final = {"delayed": "scheduled", "in_flight": "running", "acked": "succeeded"}
 _OUTCOMES: Final = {
     "nacked": "failed",
     "rejected": "failed",
@@ -67,6 +66,7 @@ class SeenJob(NamedTuple):
 
     @property
     def state(self) -> str:
+        """Its state as far as its queue knows it. `ResultLogs.state_of` adds its records."""
         return state_of(self.detail)
 
     @property
@@ -131,17 +131,6 @@ class SeenJob(NamedTuple):
         if has_waited or not is_failure(attempt):
             return "requeued"
         return _OUTCOMES.get(attempt.outcome, attempt.outcome)
-
-
-def state_of(detail: MessageStateRange) -> str:
-    """Return a job's state: one of `STATES`, or "succeeded", "cancelled", "discarded" or "unknown"."""
-    # A job that waits for a worker that knows its task has an error, but no failure.
-    is_postponed = detail.state == "delayed" and bool(detail.error)
-    if is_postponed or (detail.state in {"ready", "delayed"} and detail.failures):
-        return "retrying"
-    if detail.state == "discarded" and detail.reason == CANCELLED:
-        return "cancelled"
-    return _NAMES.get(detail.state, detail.state)
 
 
 def in_own_queue(call: Call, held: WalkedMessage) -> SeenJob:

@@ -2,7 +2,7 @@
 
 Rules:
 1. A job has succeeded only if its queue says that it was acknowledged. That it has left the queue proves
-   nothing: it may be cancelled, expired, purged or forwarded.
+   nothing: it may be cancelled, expired, purged or forwarded. Its record can still show a failure.
 2. The log has the time at which a job was enqueued, and not that of its end. "Newest" refers to the former.
 3. Unfinished messages are skipped without reading them, so a backlog hides no success.
 """
@@ -24,9 +24,11 @@ from raftq.client.message import detach
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.client.ports import SECOND_US
 from raftq.limits import KIB
+from raftq.task_groups import at_most
 
 _FIRST_STEP_MESSAGES: Final = 100
 _STEP_MESSAGES_MAX: Final = 2_000
+_READS_AT_ONCE: Final = 8
 _STEP_BYTES_MAX: Final = 2 * PAGE_BYTES
 _SHARED_BATCH_BYTES_MAX: Final = 64 * KIB
 """A message may keep a batch of this size during a step, because detaching each is slow."""
@@ -62,6 +64,7 @@ class SuccessSearch:
     """Searches one queue for successes. It stays valid if it is cancelled, and its methods raise `RaftqError`.
 
     `ends` continues an earlier search: by partition, it has the offset below which to look.
+    `reads_records` costs requests for each acknowledged job, in an application that has a log of results.
     """
 
     def __init__(
@@ -70,6 +73,8 @@ class SuccessSearch:
         queue: str,
         task: str | None = None,
         ends: Mapping[int, int] | None = None,
+        *,
+        reads_records: bool = True,
     ) -> None:
         self.queue = queue
         self.examined = 0
@@ -82,6 +87,7 @@ class SuccessSearch:
         self.ends = dict(ends or {})
         self._scan = scan
         self._task = task
+        self._reads_records = reads_records
         self._unread: list[_UnreadOffsets] | None = None
 
     @property
@@ -144,8 +150,9 @@ class SuccessSearch:
             if step.found:
                 first = step.found[0].message
                 oldest_at = min(oldest_at, first.source.log_time_us(first.offset) / SECOND_US)
-        self.unreadable += unreadable
         jobs = [await self._scan.job_in(held) for held in await messages.with_states(wanted)]
+        successes = await self._confirmed([job for job in jobs if job and job.state == "succeeded"])
+        self.unreadable += unreadable
         stop = rows[0].start if count == unread.step else window.start
         self.examined += count
         self.unknown += sum(job.state == "unknown" for job in jobs if job)
@@ -157,7 +164,22 @@ class SuccessSearch:
             unread.step = min(
                 4 * unread.step, _STEP_MESSAGES_MAX, 1 + count * PAGE_BYTES // body_bytes
             )
-        return [job for job in jobs if job and job.state == "succeeded"]
+        return successes
+
+    async def _confirmed(self, acknowledged: list[SeenJob]) -> list[SeenJob]:
+        """Leave out the jobs whose records show that they were acknowledged without a success."""
+        results = self._scan.results
+        if not (acknowledged and self._reads_records and await results.may_read(self.queue)):
+            return acknowledged
+        others = set()
+
+        async def check(job: SeenJob) -> None:
+            state, _ = await results.state_of(job)
+            if state.name != "succeeded":
+                others.add(job.place)
+
+        await at_most(_READS_AT_ONCE, map(check, acknowledged))
+        return [job for job in acknowledged if job.place not in others]
 
     def _is_wanted(self, held: WalkedMessage) -> bool:
         call = call_in(held.message.body)

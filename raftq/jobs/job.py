@@ -119,6 +119,8 @@ class Job(Generic[Result_co]):
     def status(self) -> MessageStatus:
         """Return what has become of the job. Its `state` is "acked" after a success.
 
+        A job with `keep_result` that has failed after an early ack is "dead".
+
         Raises:
             RaftqError: The cluster is unavailable.
         """

@@ -1,28 +1,19 @@
-"""The record that a worker stores in the result log when a job ends, and how `Job.result` interprets it.
+"""The record that a worker stores in the result log when a job ends, and what `Job` makes of it.
 
-A job can have several records, as after a redelivery. These rules decide between them and the job's status:
-
-1. The queue decides whether a job has succeeded, and a record only adds detail. A worker can store a success
-   and then crash, and no worker sees a cancellation or an expiry.
-2. A record decides only once the queue has forgotten the job.
-3. The record of the latest delivery counts, not the latest one written. A worker that has lost its
-   message can finish long after the one that took it over.
-4. With a dedup id, a job can have the same id as a job in a deleted queue. A reader that knows its call's id
-   ignores the records of other calls. The sender of a duplicate learns that id from its own queue's record or
-   message. Any other reader takes the records of the call that was sent last.
-5. A retry from a dead-letter queue sends a copy of the job, which the original's status does not reflect. So
-   the record of that copy's success decides.
+A job can have several records, as after a redelivery. `raftq.calls.job_state` decides between them and the
+job's status.
 """
 
 import json
 import traceback
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 import msgspec
 
 from raftq.calls.ids import not_found
+from raftq.calls.job_state import job_state, latest_record, state_of
 from raftq.calls.reading import ATTEMPTS_SPENT
 from raftq.calls.value_limits import NestedTooDeeply, check_values
 from raftq.client.administration.message_status import UNFINISHED as UNFINISHED  # noqa: PLC0414
@@ -69,6 +60,13 @@ class JobOutcome(msgspec.Struct, kw_only=True):
 
     It is None if the worker has no key, or is of release 0.8.0 or earlier.
     """
+
+    may_be_acked_early: ClassVar[bool] = True
+    """The record does not say whether the application has acknowledged the message."""
+
+    @property
+    def job_state(self) -> str:
+        return "succeeded" if self.state == "acked" else "dead"
 
     def encode(self) -> bytes:
         """Return the record as JSON. Unlike msgspec, `json` keeps NaN and huge integers."""
@@ -158,17 +156,31 @@ class JobOutcome(msgspec.Struct, kw_only=True):
             return self._without_value(describe(error)).encode()
         return msgspec.structs.replace(self, error=self.error[:200], traceback="").encode()
 
-    def status(self) -> MessageStatus:
-        if self.state == "acked":
-            return MessageStatus("acked")
-        return MessageStatus("dead", self.reason, self.error)
-
 
 class FinishedJob(NamedTuple):
-    """What is known of a job that is no longer waiting or running."""
+    """The state of a job that is no longer waiting or running, in the terms of `Job.status`."""
 
     status: MessageStatus
     outcome: JobOutcome | None
+    is_acked_early: bool = False
+    """Whether it has failed although its message is acknowledged."""
+
+
+def finished_job(
+    status: MessageStatus, records: Iterable[bytes], job_id: str, call_id: str | None
+) -> FinishedJob:
+    """Return the state of a job from its message's status and its key's records. None matches any call."""
+    outcomes = outcomes_of(records, call_id)
+    own = [each for each in outcomes if each.id == job_id]
+    copies = [each for each in outcomes if call_id and each.id != job_id]
+    state = job_state(status, own, copies)
+    outcome = state.record
+    if outcome is None or state.name == state_of(status):
+        return FinishedJob(status, outcome)
+    if state.name == "succeeded":
+        return FinishedJob(MessageStatus("acked"), outcome)
+    death = MessageStatus("dead", outcome.reason, outcome.error)
+    return FinishedJob(death, outcome, is_acked_early=status.state == "acked")
 
 
 def trace_of(error: BaseException) -> str:
@@ -197,40 +209,24 @@ def without_shape(record: bytes) -> bytes:
     return _ENCODER.encode(fields).encode()
 
 
+def outcomes_of(records: Iterable[bytes], call_id: str | None) -> list[JobOutcome]:
+    """Parse those of a key's records that are of this call. None matches any."""
+    outcomes = []
+    for record in records:
+        with suppress(ValueError, RecursionError):  # Another program has written it.
+            outcomes.append(decode_outcome(record))
+    return [each for each in outcomes if call_id in {None, each.call_id}]
+
+
 def latest_outcome(
     records: Iterable[bytes], job_id: str, call_id: str | None, *, queue_id: int | None = None
 ) -> JobOutcome | None:
-    """Return the record that counts among a key's, oldest first (rules 3, 4). None matches any call or queue."""
-    latest = None
-    for record in records:
-        with suppress(ValueError, RecursionError):  # Another program has written it.
-            outcome = decode_outcome(record)
-            is_own = outcome.id == job_id and (call_id is None or outcome.call_id == call_id)
-            if (
-                is_own
-                and queue_id in (None, outcome.queue_id)
-                and (latest is None or _replaces(outcome, latest))
-            ):
-                latest = outcome
-    return latest
-
-
-def success_of_copy(records: Iterable[bytes], job_id: str, call_id: str) -> JobOutcome | None:
-    """Return the last success of a copy of this job, which has the same call id at another offset (rule 5)."""
-    latest = None
-    for record in records:
-        with suppress(ValueError, RecursionError):  # Another program has written it.
-            outcome = decode_outcome(record)
-            if outcome.state == "acked" and outcome.call_id == call_id and outcome.id != job_id:
-                latest = outcome
-    return latest
-
-
-def _replaces(later: JobOutcome, earlier: JobOutcome) -> bool:
-    if later.call_id != earlier.call_id:
-        return later.sent_at >= earlier.sent_at
-    # A restored or mirrored queue counts its deliveries anew.
-    return later.queue_id != earlier.queue_id or later.delivery_count >= earlier.delivery_count
+    """Return the latest of a key's records with this job's id. None matches any call or queue."""
+    return latest_record(
+        each
+        for each in outcomes_of(records, call_id)
+        if each.id == job_id and queue_id in {None, each.queue_id}
+    )
 
 
 def describe_unfinished(status: MessageStatus) -> str:
@@ -249,18 +245,14 @@ def result_of(
     returns: TypeHint = ANY,
     is_at_own_limit: bool = False,
 ) -> Any:
-    """Return the job's value, or raise what `Job.result` raises (rules 1 and 2): JobFailed or JobNotFound."""
-    status, outcome = ending
+    """Return the job's value, or raise what `Job.result` raises: JobFailed or JobNotFound."""
+    status, outcome = ending.status, ending.outcome
     if status.state == "unknown":
-        if outcome is None:
-            raise not_found(job_id)
-        status = outcome.status()
+        raise not_found(job_id)
     if status.state != "acked":
-        raise _failure(job_id, status, outcome, is_at_own_limit=is_at_own_limit)
+        raise _failure(job_id, ending, is_at_own_limit=is_at_own_limit)
     if outcome is not None and outcome.reason:
         what = "has succeeded, but its return value cannot be stored"
-        if outcome.state == "dead":
-            what = "has failed, and was acknowledged by middleware"
         raise _job_failed(job_id, what, outcome.reason, outcome.error, outcome.traceback)
     if outcome is not None:
         return outcome.read_value(returns)
@@ -277,19 +269,16 @@ def result_of(
     return None
 
 
-def _failure(
-    job_id: str, status: MessageStatus, outcome: JobOutcome | None, *, is_at_own_limit: bool
-) -> JobFailed:
+def _failure(job_id: str, ending: FinishedJob, *, is_at_own_limit: bool) -> JobFailed:
+    status, outcome, is_acked_early = ending
     error, trace = without_given_up(status.error), ""
-    if (
-        outcome is not None
-        and outcome.state == "dead"
-        and outcome.delivery_count >= status.delivery_count
-    ):
+    if outcome is not None:
         error, trace = outcome.error, outcome.traceback
     is_spent = is_at_own_limit or status.reason == DELIVERY_LIMIT
     cause = f"{ATTEMPTS_SPENT} at its delivery_limit" if is_spent else status.reason
     what = "was cancelled" if status.reason == CANCELLED else f"is {status.state} ({cause})"
+    if is_acked_early:
+        what = "has failed, and was acknowledged by middleware"
     return _job_failed(job_id, what, status.reason, error, trace)
 
 

@@ -9,7 +9,7 @@ from itertools import product
 from pathlib import Path
 from typing import get_args
 
-from raftq.calls.seen import state_of
+from raftq.calls.job_state import state_of
 from raftq.client.held import MessageStateRange
 from raftq.client.results import MessageState
 from raftq.endings import CANCELLED

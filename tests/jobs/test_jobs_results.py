@@ -8,7 +8,7 @@ from support.server_world import World
 from raftq.client.results import MessageStatus
 from raftq.jobs import JobFailed, Jobs
 from raftq.jobs.cluster import ClusterJobs
-from raftq.jobs.outcomes import FinishedJob, JobOutcome, latest_outcome, result_of
+from raftq.jobs.outcomes import JobOutcome, finished_job, latest_outcome, result_of
 
 
 def success(delivery_count):
@@ -39,9 +39,8 @@ def test_the_latest_delivery_counts_in_any_order_of_writing():
 
 def test_a_stored_success_counts_only_if_the_queue_agrees_or_has_forgotten_the_job():
     def result(status):
-        return result_of(
-            "job", FinishedJob(status, success(1)), keeps_result=True, declares_value=True
-        )
+        ending = finished_job(status, [success(1).encode()], "job", "call")
+        return result_of("job", ending, keeps_result=True, declares_value=True)
 
     assert result(MessageStatus("acked")) == 3
     assert result(MessageStatus("unknown")) == 3

@@ -15,6 +15,7 @@ import typer
 from raftq.calls.finding import JobFinder
 from raftq.calls.ids import JobId
 from raftq.calls.job_queues import lacks_worker, may_have_successes, may_hold_messages
+from raftq.calls.job_state import JOB_STATES_BY_MESSAGE_STATE
 from raftq.calls.scan import FOREIGN_MAX, JobListing, JobScan, JobSelection
 from raftq.calls.schedules import SeenSchedule
 from raftq.calls.seen import LISTED_STATES, STATES
@@ -41,8 +42,6 @@ SEARCHED_MAX: Final = 500_000
 """Succeeded jobs are looked for among this many of a queue's finished messages."""
 _PAGE_BYTES: Final = 16 * MIB
 """Unfinished jobs are turned into rows once their messages take this much memory."""
-_ALIASES: Final = {"delayed": "scheduled", "in_flight": "running", "acked": "succeeded"}
-"""The names that `raftq queue status` has for these states."""
 
 
 def list_jobs(
@@ -51,7 +50,11 @@ def list_jobs(
     task: TaskOption = None,
     state: Annotated[
         str | None,
-        typer.Option("--state", help="Only this state.", **choice((*LISTED_STATES, *_ALIASES))),
+        typer.Option(
+            "--state",
+            help="Only this state.",
+            **choice((*LISTED_STATES, *JOB_STATES_BY_MESSAGE_STATE)),
+        ),
     ] = None,
     limit: Annotated[
         int, typer.Option("--limit", "-n", min=0, help="Maximum number to show; 0 shows all.")
@@ -74,7 +77,7 @@ def list_jobs(
     found = _JobList(
         name=queue if name is None else name,
         task=task,
-        state=state and _ALIASES.get(state, state),
+        state=state and JOB_STATES_BY_MESSAGE_STATE.get(state, state),
         limit=limit or None,
         rows=RowMaker(as_json=as_json),
     )

@@ -141,7 +141,7 @@ def _print_job(found: JobDetails, situation: JobSituation, servers: ServerOption
         "task": found.task,
         "arguments": found.call and f"({arguments_text(found.call)})",
         **_named_arguments(found),
-        "state": f"{found.state} ({job.cause})" if job and job.cause else found.state,
+        "state": f"{found.state} ({found.cause})" if found.cause else found.state,
         "queue": found.queue + (", which has no worker" if situation.lacks_worker else ""),
     }
     if is_flow(found.queue, found.task):
@@ -216,6 +216,7 @@ def _details_map(found: JobDetails, situation: JobSituation) -> dict[str, Any]:
         "args": call and strict_json(call.args),
         "kwargs": call and strict_json(call.kwargs),
         "state": found.state,
+        "cause": found.cause,
         "error": found.error,
         "error_location": situation.location,
         "lacks_worker": situation.lacks_worker,

@@ -3,10 +3,8 @@
 Rules:
 1. Only reading raises the errors of the store (a cache, or the result log).
 2. A task that the queue drops as a duplicate never runs, so its record points to a copy of the original's.
-3. The queue decides a task's status, and the record only adds detail. A record alone would miss an
-   expiry, a cancellation, a rejection by middleware and the death of a whole worker.
-4. An ack by middleware is no sign of success: it can precede the task, or drop one that has failed.
-   The record then decides.
+3. `raftq.calls.job_state` decides a task's state. Django has fewer states, so an unfinished task has the
+   status that a worker has reported for its present delivery, or else READY.
 """
 
 import re
@@ -15,12 +13,15 @@ from copy import copy
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 import msgspec
 
 from raftq.calls.format import Call
+from raftq.calls.job_state import job_state, state_of
+from raftq.calls.records import django_state
+from raftq.client.administration.message_status import UNKNOWN
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus
 from raftq.contrib.django.api import TaskResultDoesNotExist, base
@@ -32,11 +33,12 @@ from raftq.contrib.django.records import TIMES, RecordStore, TaskRecord, record_
 from raftq.endings import TTL_EXPIRED
 
 _FINAL_STATUSES: Final = {
-    "acked": str(base.TaskResultStatus.SUCCESSFUL),
+    "succeeded": str(base.TaskResultStatus.SUCCESSFUL),
     "dead": str(base.TaskResultStatus.FAILED),
+    "cancelled": str(base.TaskResultStatus.FAILED),
     "discarded": str(base.TaskResultStatus.FAILED),
 }
-"""The status of a task whose message has ended, by the message's state."""
+"""The status of a task that has ended, by its state."""
 
 _unwritten: Final = WeakValueDictionary[tuple[str, str], TaskRecord]()
 """By queue prefix and id, this process's records that wait for a commit or a write. A rollback drops them."""
@@ -88,16 +90,12 @@ class ResultStore:
         record = self._find(name) if re.fullmatch(r"[\w.-]{1,64}", name, re.ASCII) else None
         if record is None:
             raise TaskResultDoesNotExist(result_id)
-        if record.position is None or record.is_acked_early:
-            return self.result_of(record, name)
-        status = self._status_at(record.position)
-        final_status = _FINAL_STATUSES.get(status.state)
+        status = UNKNOWN if record.position is None else self._status_at(record.position)
+        final_status = _FINAL_STATUSES.get(state_of(status))
         if final_status is not None and final_status != record.status:
             # The worker may have stored the outcome and settled since the first read.
             record = self._find(name) or record
-        if not record.is_acked_early:
-            record = _decided_by_queue(record, status)
-        return self.result_of(record, name)
+        return self.result_of(_with_state(record, status), name)
 
     def result_of(self, record: TaskRecord, name: str) -> Any:
         """Turn a record into a `TaskResult`. Raises: TaskResultDoesNotExist if its task is unknown here."""
@@ -137,42 +135,35 @@ class ResultStore:
         if sent_to is None or shared.position is None or shared.position.is_same_message(sent_to):
             return True
         status = self._status_at(sent_to, detects_forgotten=True)
-        return status is FORGOTTEN or _FINAL_STATUSES.get(status.state) == shared.status
+        return status is FORGOTTEN or _FINAL_STATUSES.get(state_of(status)) == shared.status
 
 
-def _decided_by_queue(stored: TaskRecord, status: MessageStatus) -> TaskRecord:
-    """Return the record with the status that the queue reports, if the queue still knows the task (rule 3)."""
-    if status.state == "unknown":
-        return stored
+class _MergedRecord(NamedTuple):
+    """A task's one record as a `JobRecord`."""
+
+    job_state: str
+    delivery_count: int
+    may_be_acked_early: bool
+    queue_id: int = 0
+    call_id: None = None
+    sent_at: float = 0.0
+
+
+def _with_state(stored: TaskRecord, status: MessageStatus) -> TaskRecord:
+    """Return the record with the task's state as its status (rule 3)."""
+    reported = django_state(stored.status, has_errors=bool(stored.errors))
+    state = job_state(
+        status, [_MergedRecord(reported, stored.delivery_count, stored.is_acked_early)]
+    )
     record = copy(stored)
-    if status.state not in _FINAL_STATUSES:
-        if not _is_current(stored, status):
-            # A message in flight may only be prefetched, so it is RUNNING only once a worker says so.
-            record.status = str(base.TaskResultStatus.READY)
-            record.finished_at = None
-        return record
-    record.status = _FINAL_STATUSES[status.state]
-    record.finished_at = stored.finished_at or stored.last_attempted_at or stored.enqueued_at
-    if not _tells_how_it_ended(stored, status):
-        record.errors = [*stored.errors, _queues_error(status)]
+    if state.name in _FINAL_STATUSES:
+        record.status = _FINAL_STATUSES[state.name]
+        record.finished_at = stored.finished_at or stored.last_attempted_at or stored.enqueued_at
+        if state.record is None or status.reason == TTL_EXPIRED:
+            record.errors = [*stored.errors, _queues_error(status)]
+    elif state.record is None or state.name == "retrying":
+        record.status, record.finished_at = str(base.TaskResultStatus.READY), None
     return record
-
-
-def _is_current(record: TaskRecord, status: MessageStatus) -> bool:
-    """Whether the record is of a delivery that the queue has not seen end."""
-    if status.state == "in_flight":
-        return record.delivery_count >= status.delivery_count
-    return record.delivery_count > status.delivery_count
-
-
-def _tells_how_it_ended(record: TaskRecord, status: MessageStatus) -> bool:
-    """Whether the record has the return value, or the error that made the task a dead letter."""
-    if status.state == "acked":
-        return bool(record.status == base.TaskResultStatus.SUCCESSFUL)
-    has_failed = record.status in {base.TaskResultStatus.READY, base.TaskResultStatus.FAILED}
-    is_of_last_delivery = record.delivery_count >= status.delivery_count
-    was_failure = status.state == "dead" and status.reason != TTL_EXPIRED
-    return bool(record.errors) and has_failed and is_of_last_delivery and was_failure
 
 
 def _queues_error(status: MessageStatus) -> tuple[str, str]:

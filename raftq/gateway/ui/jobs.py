@@ -163,10 +163,11 @@ async def job(visit: Visit, params: Params) -> Context:
     # Extras, such as its progress and the steps of a workflow.
     situation = await read_situation(visit.client, details)
     steps = len(situation.flow.steps) if situation.flow else 0
+    is_abortable = details.seen is not None and details.seen.state in ABORTABLE
     return outcome_of(params) | {
         "story": details,
         "situation": situation,
-        "is_unfinished": details.state in ABORTABLE,
+        "is_unfinished": is_abortable,
         # Any other name would repeat a search of the queues.
         "is_live": details.state in ABORTABLE and params.get("id") == details.id,
         "refresh_seconds": _SLOW_REFRESH_SECONDS if steps > _QUICK_STEPS_MAX else "",

@@ -1,19 +1,19 @@
-"""Decides whether a workflow's finished job (a member) has succeeded, from its status and its result records.
+"""Turns the state of a workflow's finished job (a member) into its outcome or its failure.
 
-`FlowRunner` uses this to choose between the next step and failing the workflow. The rules are those of
-`raftq.jobs.outcomes`.
+`FlowRunner` uses this to choose between the next step and failing the workflow.
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final
 
 from raftq.calls.flows.state import FailedMember
 from raftq.calls.format import Call
+from raftq.calls.job_state import job_state
+from raftq.calls.job_state import needs_records as needs_records  # noqa: PLC0414
 from raftq.calls.member_errors import NAMED_MAX
+from raftq.client.administration.message_status import UNKNOWN
 from raftq.client.results import MessageStatus
-from raftq.endings import FORMER_DEAD_LETTERS
-from raftq.jobs.outcomes import JobOutcome, decode_outcome, latest_outcome, success_of_copy
+from raftq.jobs.outcomes import JobOutcome, finished_job, outcomes_of
 
 NO_RECORD: Final = "unknown"
 """The `state` of the outcome of a member that was acknowledged, but whose result is not stored."""
@@ -30,11 +30,6 @@ _NO_OUTCOME_TEXT: Final = (
 )
 
 
-def needs_records(status: MessageStatus) -> bool:
-    """Return whether the log of results could show that a job with this final status has succeeded."""
-    return status.state in {"acked", "unknown"} or status.reason in FORMER_DEAD_LETTERS
-
-
 def ending_of(
     job_id: str, call: Call, status: MessageStatus, records: Sequence[bytes]
 ) -> JobOutcome | FailedMember:
@@ -43,16 +38,9 @@ def ending_of(
     The failure lacks the job's error, because those who may read the flow's error need no grant on its queue.
     """
     assert call.id is not None
-    own = latest_outcome(records, job_id, call.id)
-    has_failed = own is not None and own.state != "acked"
-    if status.state == "acked" and not has_failed:
-        return own or JobOutcome(task=call.task, id=job_id, call_id=call.id, state=NO_RECORD)
-    if status.state == "unknown" and own is not None and not has_failed:
-        return own
-    if copy := success_of_copy(records, job_id, call.id):
-        return copy
-    if own is not None and has_failed:
-        return FailedMember(id=job_id, task=call.task, reason=status.reason or own.reason)
+    status, outcome, _ = finished_job(status, records, job_id, call.id)
+    if status.state == "acked":
+        return outcome or JobOutcome(task=call.task, id=job_id, call_id=call.id, state=NO_RECORD)
     if status.state == "unknown":
         return FailedMember(id=job_id, task=call.task, reason=FORGOTTEN, error=_FORGOTTEN_TEXT)
     return FailedMember(id=job_id, task=call.task, reason=status.reason)
@@ -65,12 +53,7 @@ def without_outcome(job_id: str, call: Call) -> FailedMember:
 
 def any_success(call: Call, records: Sequence[bytes]) -> JobOutcome | None:
     """Return a success of the call at any position."""
-    for record in reversed(records):
-        with suppress(ValueError, RecursionError):  # Another program has written it.
-            outcome = decode_outcome(record)
-            if outcome.state == "acked" and outcome.call_id == call.id:
-                return outcome
-    return None
+    return job_state(UNKNOWN, copies=outcomes_of(records, call.id)).record
 
 
 def describe_failures(step: int, failed: Sequence[FailedMember]) -> str:
