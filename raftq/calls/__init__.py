@@ -26,6 +26,7 @@ Listing and finding
     schedules    finds each schedule's last and next run
     job_queues   tells which queues may have jobs, and which lack a worker
     ownership    tells which application a queue belongs to, and so which records may name it
+    own_queues   adds the queues that the application declares
 Changing jobs
     grants       checks an action's grants before its first write
     job_actions  retries and cancels jobs

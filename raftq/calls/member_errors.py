@@ -16,14 +16,14 @@ from raftq.calls.ids import JobId
 from raftq.calls.job_logs import ApplicationInfo
 from raftq.calls.job_state import job_state
 from raftq.calls.log_names import FLOWS_QUEUE, RESULTS_LOG
-from raftq.calls.ownership import OwnerLookup
+from raftq.calls.own_queues import OwnQueues
 from raftq.calls.reading import call_in
 from raftq.calls.records import read_records
 from raftq.client.client import BaseClient
 from raftq.client.message_walk import MessageWalker
 from raftq.client.results import DeadLetter, MessageStatus
 from raftq.client.stored import read_stored
-from raftq.errors import AccessDenied, JobNotFound, RaftqError
+from raftq.errors import AccessDenied, RaftqError
 from raftq.failures import without_given_up
 from raftq.flow_queues import holds_flows
 from raftq.security.permissions import User
@@ -49,7 +49,7 @@ class MemberErrors:
         self._is_passed_on = is_passed_on
         self._client = client
         self._application = application
-        self._owners = OwnerLookup(client)
+        self._queues = OwnQueues(client, application)
         self._user: User | None = None
 
     @classmethod
@@ -71,11 +71,11 @@ class MemberErrors:
             job = JobId.parse(text)
             # The grants are checked first, because a refused request would fill the audit trail.
             self._user = user = self._user or await current_user(self._client)
-        except (JobNotFound, RaftqError):
+        except RaftqError:
             return ""
         status = MessageStatus("unknown")
         with suppress(RaftqError):
-            if user.sees(job.queue) and await self._is_own(job.queue):
+            if user.sees(job.queue) and await self._queues.has(job.queue):
                 status = await self._status_of(job, user)
         error = without_given_up(status.error)
         log = self._application.prefix + RESULTS_LOG
@@ -83,16 +83,6 @@ class MemberErrors:
             with suppress(RaftqError):
                 error = await self._recorded_error(log, job, status) or error
         return error[:_ERROR_LENGTH_MAX]
-
-    async def _is_own(self, queue: str) -> bool:
-        application = self._application
-        return application.declares(queue) or await self._owners.belongs_to(
-            application.prefix, queue
-        )
-
-    def _is_surely_own(self, queue: str) -> bool:
-        application = self._application
-        return application.declares(queue) or self._owners.is_labeled(application.prefix, queue)
 
     async def _status_of(self, job: JobId, user: User) -> MessageStatus:
         """Return the status at the job's position, unless that is seen to be another job's."""
@@ -103,7 +93,7 @@ class MemberErrors:
             detail = await messages.detail_at(job.partition, job.offset)
             return MessageStatus("unknown", detail.reason, detail.error, detail.delivery_count)
         if user.may("send", job.queue) and (
-            self._is_surely_own(job.queue) or not self._is_passed_on
+            self._queues.surely_has(job.queue) or not self._is_passed_on
         ):
             [status] = await self._client.message_status(job.queue, [(job.partition, job.offset)])
             return status
@@ -117,7 +107,7 @@ class MemberErrors:
         except AccessDenied:  # The reader lacks the queue's key.
             held = None
         if held is None:
-            return self._is_surely_own(queue)
+            return self._queues.surely_has(queue)
         call = call_in(held.message.body)
         return call is not None and call.flow is not None and call_id(call, held.message) == token
 

@@ -47,6 +47,9 @@ class JobTracker(Protocol):
         ...
 
 
+JobOf = Callable[[JobTracker], "Job[Any]"]
+
+
 class JobBackend(Protocol):
     """Enqueues and finds jobs. Its coroutines, and those of its trackers, go through `run` or `run_async`."""
 
@@ -87,8 +90,8 @@ class JobBackend(Protocol):
     # A flow is a workflow of jobs in steps, and its plan lists their calls.
     async def send_flow(self, plan: FlowPlan) -> JobTracker: ...
 
-    async def previous_step(self, flow: InFlow) -> Sequence[JobTracker]:
-        """Return the jobs of the step before this one, which is not the first."""
+    async def previous_step(self, flow: InFlow, job_of: JobOf) -> "list[Job[Any]]":
+        """Return the jobs of the step before this one, which is not the first. Callers may share the list."""
         ...
 
     async def find(self, job_id: str) -> JobTracker:
@@ -264,18 +267,17 @@ class PreviousStep:
     def jobs(self) -> list[Job[Any]]:
         if self._jobs is None:
             backend = self._backend()
-            self._jobs = self._jobs_of(backend.run(backend.previous_step(self._flow)), backend)
+            self._jobs = backend.run(self._read(backend))
         return list(self._jobs)
 
     async def jobs_async(self) -> list[Job[Any]]:
         if self._jobs is None:
             backend = self._backend()
-            trackers = await backend.run_async(backend.previous_step(self._flow))
-            self._jobs = self._jobs_of(trackers, backend)
+            self._jobs = await backend.run_async(self._read(backend))
         return list(self._jobs)
 
-    def _jobs_of(self, trackers: Sequence[JobTracker], backend: JobBackend) -> list[Job[Any]]:
-        return [Job(tracker, backend, self._tasks) for tracker in trackers]
+    def _read(self, backend: JobBackend) -> Coroutine[Any, Any, list[Job[Any]]]:
+        return backend.previous_step(self._flow, lambda tracker: Job(tracker, backend, self._tasks))
 
 
 def _seconds(timeout: Duration | None) -> float | None:

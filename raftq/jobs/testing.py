@@ -50,7 +50,7 @@ from raftq.jobs.draining import (
 from raftq.jobs.failure import Failure, failure_in, with_failure
 from raftq.jobs.flows.previous import EndedJob
 from raftq.jobs.flows.recorded import RecordedFlow
-from raftq.jobs.job import JobBackend, PreviousStep
+from raftq.jobs.job import Job, JobBackend, JobOf, PreviousStep
 from raftq.jobs.on_failure import call_bytes_max, failure_call, log_on_failure
 from raftq.jobs.outcomes import (
     UNFINISHED,
@@ -421,9 +421,10 @@ class RecordingBackend:
         flow.advance()
         return flow
 
-    async def previous_step(self, flow: InFlow) -> list[EndedJob]:
+    async def previous_step(self, flow: InFlow, job_of: JobOf) -> list[Job[Any]]:
         jobs = self._flows[flow["id"]].steps[flow["step"] - 1]
-        return [EndedJob(job.outcome) for job in jobs if job.outcome is not None]
+        records = [job.outcome.encode() for job in jobs if job.outcome is not None]
+        return [job_of(EndedJob(record, self.find)) for record in records]
 
     def send_blocking(self, outgoing: OutgoingCall) -> _RecordedJob:
         return self.run(self.send(outgoing))

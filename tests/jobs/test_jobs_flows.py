@@ -212,15 +212,14 @@ def test_a_flow_that_has_not_begun_is_stopped_without_a_worker(jobs, stop):
     assert not album.runs
 
 
-def test_a_plan_reaches_only_the_queues_that_the_worker_declares(create, cluster, client, prefix):
-    sender, known = create(), create(unknown_task_timeout=0.3)
+def test_a_plan_reaches_only_the_queues_that_the_worker_declares(create, client, prefix):
+    sender, known = create(), create(unknown_task_timeout=0)
     with sender.flow() as flow:
         flow.add(sender.remote("transfer", queue="payments"))
     with working(known):
-        assert "'payments' is not declared in this worker" in failure_of(flow.job).error
+        until(lambda: "'payments' is not declared in this worker" in flow.job.status().error)
     assert client.describe_queue(prefix + "payments").depth == 0
     known.task(name="transfer", queue="payments")(lambda: 7)
-    retry(cluster, flow.job)
     with working(known):
         assert flow.job.result(60) == 7
 

@@ -178,13 +178,13 @@ def test_a_worker_that_cannot_look_at_a_sent_step_leaves_the_flow_too(site, capl
     assert site.refusals() == []
 
 
-def test_a_flow_that_no_worker_may_send_dies_with_the_missing_grant(site):
+def test_a_flow_that_no_worker_may_send_waits_and_names_the_missing_grant(site):
     job = site.app_of("admin").start()
-    with (
-        working(site.worker("worker", sends_to=["default"], unknown_task_timeout="200ms").jobs),
-        pytest.raises(JobFailed, match=r"step 2 cannot be sent.*send on .*totals"),
-    ):
-        job.result(60)
+    with working(site.worker("worker", sends_to=["default"], unknown_task_timeout=0).jobs):
+        until(lambda: f"send on '{site.prefix}totals'" in job.status().error)
+        until(lambda: job.status().delivery_count > 3)
+    with working(site.worker("full", sends_to=["default", "totals"]).jobs):
+        assert job.result(100) == 6
     assert site.refusals() == []
 
 

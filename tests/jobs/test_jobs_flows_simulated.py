@@ -287,21 +287,22 @@ def test_faults_between_any_two_writes(seed, monkeypatch):
 
 
 def stop_at(monkeypatch, kind, *, is_after):
-    """Hold up the first append of such a record, and return a list that then has an item."""
-    append = FlowJournal.append
+    """Hold up the first addition of such a record, and return a list that then has an item."""
+    name = "defer" if kind is Sent else "append"
+    add = getattr(FlowJournal, name)
     stops = []
 
-    async def stopping(self, record):
+    async def stopping(self, record, **options):
         is_first = isinstance(record, kind) and not stops
         if is_first and not is_after:
             stops.append(record)
             await asyncio.sleep(0.1)
-        await append(self, record)
+        await add(self, record, **options)
         if is_first and is_after:
             stops.append(record)
             await asyncio.sleep(0.1)
 
-    monkeypatch.setattr(FlowJournal, "append", stopping)
+    monkeypatch.setattr(FlowJournal, name, stopping)
     return stops
 
 
@@ -315,11 +316,25 @@ def test_an_outage_between_a_send_and_its_record_repeats_no_call(outage, monkeyp
         scenario.workers["w1"].kill()
         world.run(outage)
         scenario.start_worker("w1")
-        if outage > WINDOW:
-            assert "may have been sent" in scenario.run(job.wait(None)).status.error
-            world.run(10)
-            scenario.run(scenario.retry(job))
-        scenario.run(scenario.expect_success(0, job, deaths=int(outage > WINDOW)))
+        scenario.run(scenario.expect_success(0, job))
+
+
+def test_calls_in_doubt_that_have_left_no_trace_are_not_guessed_at(monkeypatch):
+    with simulated(3, monkeypatch, dedup_window=WINDOW) as (world, scenario):
+        stops = stop_at(monkeypatch, Sent, is_after=False)
+        job = scenario.run(scenario.start_flow(0, [3], delay=WINDOW + 10))
+        scenario.start_worker("w1")
+        world.until(lambda: stops, 60)
+        scenario.workers["w1"].kill()
+        lost = Member(0, 0, 1)
+        assert scenario.run(
+            scenario.client.cancel("default", scenario.run(scenario.stored())[lost])
+        )
+        world.run(WINDOW + 2)
+        scenario.start_worker("w1")
+        assert "may have been sent" in scenario.run(job.wait(None)).status.error
+        scenario.run(scenario.retry(job))  # The other two still wait, and get no second job.
+        scenario.run(scenario.expect_success(0, job, deaths=1, resent=[lost]))
 
 
 def test_a_worker_that_wakes_after_the_window_sends_nothing(monkeypatch):
@@ -366,9 +381,7 @@ def test_an_abort_finds_the_calls_of_an_unrecorded_send(monkeypatch):
         scenario.start_worker("w1")
         world.until(lambda: stops, 60)
         scenario.workers["w1"].kill()
-        assert not scenario.run(job.abort(10))
-        scenario.start_worker("w1")
-        assert scenario.run(job.wait(None)).status.reason == "cancelled"
+        assert scenario.run(job.abort(10))
         assert scenario.run(scenario.client.describe_queue("default")).depth == 0
         assert not scenario.started
 

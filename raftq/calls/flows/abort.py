@@ -27,6 +27,7 @@ from raftq.calls.flows.members import (
     confirmed,
     find_in_doubt,
     members_of,
+    record_found,
     statuses_of,
 )
 from raftq.calls.flows.plan import FlowPlan
@@ -68,11 +69,10 @@ async def abort_flow(
 async def grants_to_abort_flow(journal: FlowJournal, plan: FlowPlan) -> list[NeededGrant]:
     """Return the grants that the abort of an unfinished flow would use now. Raises: RaftqError."""
     needed = [NeededGrant("send", journal.flow.queue)]
-    if not journal.state.is_aborted:
+    if not journal.state.is_aborted or journal.state.in_doubt:
         needed.append(NeededGrant("send", journal.log.name))
-    members = members_of(plan, journal.state.placed, journal.application.prefix)
-    members += await find_in_doubt(journal, plan)
-    unfinished, statuses = await _unfinished(journal, members)
+    members = members_of(journal, plan) + await find_in_doubt(journal, plan)
+    unfinished, statuses = await unfinished_among(journal, members)
     log = abort_log(journal.client, journal.application)
     for queue, own in by_queue(unfinished).items():
         is_running = any(statuses[member.number].state == "in_flight" for member in own)
@@ -116,17 +116,18 @@ async def _try_to_cancel(journal: FlowJournal, plan: FlowPlan, receipt: Receipt)
 
 async def stop_members(journal: FlowJournal, plan: FlowPlan) -> None:
     """Cancel the waiting members, and request the abort of the running ones. Raises: RaftqError."""
-    # `placed` has the receipts of the members that are sent, and have not succeeded.
-    members = members_of(plan, journal.state.placed, journal.application.prefix)
-    await _stop(journal, members)
+    await _stop(journal, members_of(journal, plan))
 
 
 async def stop_members_in_doubt(journal: FlowJournal, plan: FlowPlan) -> None:
-    """Stop the members whose send is not recorded, as far as they can be found (rule 3). Raises: RaftqError."""
-    await _stop(journal, await find_in_doubt(journal, plan))
+    """Record and stop the members in doubt, as far as they can be found (rule 3). Raises: RaftqError."""
+    found = await find_in_doubt(journal, plan)
+    with suppress(Conflict):  # A worker is at it too.
+        await record_found(journal, found)
+    await _stop(journal, found)
 
 
-async def _unfinished(
+async def unfinished_among(
     journal: FlowJournal, members: list[FlowMember]
 ) -> tuple[list[FlowMember], dict[int, MessageStatus]]:
     """Return the members that are unfinished and truly the flow's, and the statuses of all."""
@@ -137,7 +138,7 @@ async def _unfinished(
 
 async def _stop(journal: FlowJournal, members: list[FlowMember]) -> None:
     client = journal.client
-    unfinished, before = await _unfinished(journal, members)
+    unfinished, before = await unfinished_among(journal, members)
     # A member that has been delivered needs an abort record, because an attempt may still be running.
     undelivered = [member for member in unfinished if not before[member.number].delivery_count]
     for queue, own in by_queue(undelivered).items():

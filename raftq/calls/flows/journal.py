@@ -7,36 +7,48 @@ Rules:
 1. An append names the key's version that the worker has read. Of two workers that both believe that they run
    a flow, one gets a `Conflict`, and so does a worker that has yet to see an abort.
 2. An append names the id of the log that was checked. A later log of that name may lack the encryption.
+3. A record that another worker could derive again is deferred: it shares the commit of the next append. Nothing
+   may be sent or settled on the strength of a deferred record, because a crash or a `Conflict` drops it.
 """
 
+import asyncio
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 import msgspec
 
 from raftq.calls.decoding import check_value_count
 from raftq.calls.flows.plan import CALLS_MAX
-from raftq.calls.flows.state import FlowState, JournalRecord
+from raftq.calls.flows.state import FlowState, JournalRecord, Sent, Succeeded
 from raftq.calls.ids import JobId
 from raftq.calls.job_logs import ApplicationInfo, find_application, lend_key
 from raftq.calls.log_names import JOURNAL_LOG
-from raftq.calls.ownership import OwnerLookup
+from raftq.calls.own_queues import OwnQueues
 from raftq.client import tracing
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.results import QueueSummary
-from raftq.errors import InvalidArgument
+from raftq.errors import Conflict, InvalidArgument
+from raftq.limits import KIB
+
+_DEFERRED_BYTES_MAX: Final = 64 * KIB
+"""More would take up the memory of a worker with many flows, and could make an append too large."""
 
 _RECORD_VALUES_MAX: Final = 30 * CALLS_MAX
 """A record has the receipts of all calls at most, each with fewer values than this allows."""
 _DECODER: Final[msgspec.json.Decoder[JournalRecord]] = msgspec.json.Decoder(JournalRecord)
 
 
+class _Row(NamedTuple):
+    key: bytes
+    body: bytes
+
+
 class FlowJournal:
-    """One flow's journal, with the `state` as it was last read or written. Its methods raise `RaftqError`."""
+    """One flow's journal. `state` includes the deferred records. Its methods raise `RaftqError`."""
 
     def __init__(
         self, client: BaseClient[Any], application: ApplicationInfo, log: QueueSummary, flow: JobId
@@ -46,9 +58,12 @@ class FlowJournal:
         self.log = log
         self.flow = flow
         self.state = FlowState()
-        self.owners = OwnerLookup(client)  # Checks the queues that the flow's records name.
+        self.queues = OwnQueues(client, application)  # Checks those that the flow's records name.
         self._key = _key(flow.token)
         self._version: int | None = None
+        self._deferred: list[_Row] = []
+        self.deferred_at: float | None = None
+        """When the oldest of the deferred records was added, by the event loop's clock."""
 
     @classmethod
     async def open(
@@ -63,6 +78,9 @@ class FlowJournal:
         return journal
 
     async def read(self) -> None:
+        with suppress(Conflict):
+            await self.flush()
+        self._deferred, self.deferred_at = [], None
         history = await self.client.read_key(self.log.name, self._key)
         state = FlowState()
         for message in history.messages:
@@ -77,42 +95,76 @@ class FlowJournal:
 
     async def append(self, record: JournalRecord) -> None:
         """Add a record. Raises: Conflict if another was added since the last read."""
-        await self.append_results(record, step=0, results={})
+        await self._write([self._row_of(record)])
+        self.state.apply(record, now(self.client))
 
-    async def append_results(
-        self, record: JournalRecord, *, step: int, results: Mapping[int, bytes]
+    async def defer(
+        self, record: Sent | Succeeded, *, step: int = 0, results: Mapping[int, bytes] | None = None
     ) -> None:
-        """Add a record, and with it the results of some of a step's jobs, by member number."""
+        """Add a record to the next append (rule 3), with the results of a step's jobs by member number."""
+        key = _results_key(self.flow.token, step)
+        rows = [_Row(key, b"%d\n%s" % pair) for pair in (results or {}).items()]
+        rows.append(self._row_of(record))
+        if sum(len(row.body) for row in self._deferred + rows) > _DEFERRED_BYTES_MAX:
+            await self.flush()
+            await self._write(rows)
+        else:
+            if self.deferred_at is None:
+                self.deferred_at = asyncio.get_running_loop().time()
+            self._deferred += rows
+        self.state.apply(record, now(self.client))
+
+    async def flush(self) -> None:
+        """Append the deferred records, if there are any. Raises: Conflict, as `append` does."""
+        if self._deferred:
+            await self._write([])
+
+    def _row_of(self, record: JournalRecord) -> _Row:
+        # The cleanup removes the records once the flow's message at this position is gone.
+        plan_at = (self.flow.partition, self.flow.offset)
+        return _Row(self._key, _encode(msgspec.structs.replace(record, plan_at=plan_at)))
+
+    async def _write(self, rows: list[_Row]) -> None:
+        """Append the deferred rows and these. After an error, rule 1 makes a second try safe."""
         if self.log.config.get("encrypted"):
             # Without a key of its own, the log uses another of the application's.
             lend_key(self.client, self.application, self.log.name)
-        # The cleanup removes the records once the flow's message at this position is gone.
-        plan_at = (self.flow.partition, self.flow.offset)
-        record = msgspec.structs.replace(record, plan_at=plan_at)
-        bodies = [b"%d\n%s" % pair for pair in results.items()]
-        keys = [_results_key(self.flow.token, step)] * len(bodies)
+        rows = self._deferred + rows
         receipts = await tracing.nested(  # The append gets no span of its own.
             lambda: self.client.append(
                 self.log.name,
-                [*bodies, _encode(record)],
-                keys=[*keys, self._key],
+                [row.body for row in rows],
+                keys=[row.key for row in rows],
                 expected_versions={self._key: self._version},
                 expected_queue_id=self.log.id,
             )
         )
         self._version = receipts[-1].version
-        self.state.apply(record, now(self.client))
+        self._deferred, self.deferred_at = [], None
 
 
-async def read_results(client: BaseClient[Any], log: str, token: str, step: int) -> list[bytes]:
-    """Return the stored results of a step, in the order of its members. Raises: RaftqError."""
-    history = await client.read_key(log, _results_key(token, step))
+class StepResults(NamedTuple):
+    """The stored results of a step, in the order of its members."""
+
+    results: list[bytes]
+    last_stored: tuple[int, float] | None
+    """The offset and time of the newest. They differ if the step has run again, as after a restore."""
+
+
+async def read_results(
+    client: BaseClient[Any], log: str, token: str, step: int, *, only_last: bool = False
+) -> StepResults:
+    """Return the results of a step, or only the one that was stored last. Raises: RaftqError."""
+    key = _results_key(token, step)
+    history = await client.read_key(log, key, limit=1 if only_last else None, reverse=only_last)
+    last = history.messages[-1] if history.messages else None
     results = {}
     for message in history.messages:
         member, _, result = message.body.partition(b"\n")
         with suppress(ValueError):  # Another program has written it.
             results[int(member)] = result
-    return [results[member] for member in sorted(results)]
+    last_stored = None if last is None else (last.offset, stored_at(last))
+    return StepResults([results[member] for member in sorted(results)], last_stored)
 
 
 def decode_record(message: BaseMessage) -> JournalRecord:

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.calls.flows.journal import FlowJournal
 from raftq.calls.flows.plan import FlowPlan, PlannedCall
-from raftq.calls.flows.state import OpenIntent
+from raftq.calls.flows.state import MemberReceipts, OpenIntent, Sent
 from raftq.calls.format import Call
 from raftq.calls.grants import current_user
 from raftq.calls.ids import JobId
@@ -32,6 +32,7 @@ from raftq.client.options import OFFSET_MAX
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus
 from raftq.client.stored import StoredBodies
+from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.errors import AccessDenied, InvalidQueueName, QueueNotFound
 from raftq.limits import MAX_PARTITIONS
 from raftq.reserved_names import APPLICATION_LABEL
@@ -59,8 +60,12 @@ class FlowMember(NamedTuple):
         return JobId(self.queue, self.receipt.partition, self.receipt.offset, token)
 
 
-def members_of(plan: FlowPlan, placed: Mapping[int, Receipt], prefix: str) -> list[FlowMember]:
-    """Return the members with these receipts, in their order."""
+def members_of(
+    journal: FlowJournal, plan: FlowPlan, receipts: Mapping[int, Receipt] | None = None
+) -> list[FlowMember]:
+    """Return the members with these receipts, in order. By default, those that are sent and have not succeeded."""
+    placed = journal.state.placed if receipts is None else receipts
+    prefix = journal.application.prefix
     return [
         FlowMember(number, plan.calls[number], prefix + plan.calls[number].queue, placed[number])
         for number in sorted(placed)
@@ -98,13 +103,13 @@ async def statuses_of(
     statuses: dict[int, MessageStatus] = {}
     for queue, claimed in by_queue(members).items():
         statuses |= dict.fromkeys((member.number for member in claimed), UNKNOWN)
-        if not await is_own_queue(journal, queue) and not await _may_change(journal, queue):
+        if not await journal.queues.has(queue) and not await _may_change(journal, queue):
             continue
         own = [member for member in claimed if _is_position(member.receipt)]
         with suppress(QueueNotFound, InvalidQueueName):
             found = await journal.client.message_status(queue, [member.receipt for member in own])
             by_number = dict(zip((member.number for member in own), found, strict=True))
-            if not _is_surely_own(journal, queue):
+            if not journal.queues.surely_has(queue):
                 known = [member for member in own if by_number[member.number] != UNKNOWN]
                 own = await confirmed(journal, known, for_change=False)
             statuses |= {member.number: by_number[member.number] for member in own}
@@ -114,17 +119,6 @@ async def statuses_of(
 async def _may_change(journal: FlowJournal, queue: str) -> bool:
     user = await current_user(journal.client)  # A refused request would fill the audit trail.
     return user.may("send", queue) and user.may("receive", queue)
-
-
-async def is_own_queue(journal: FlowJournal, queue: str) -> bool:
-    """Return whether the flow's records may name this queue (rule 3). Raises: RaftqError."""
-    application = journal.application
-    return application.declares(queue) or await journal.owners.belongs_to(application.prefix, queue)
-
-
-def _is_surely_own(journal: FlowJournal, queue: str) -> bool:
-    application = journal.application
-    return application.declares(queue) or journal.owners.is_labeled(application.prefix, queue)
 
 
 def _is_position(receipt: Receipt) -> bool:
@@ -152,14 +146,14 @@ async def confirmed(
     user = await current_user(journal.client)
     is_member: dict[int, bool] = {}
     for queue, claimed in by_queue(members).items():
-        counts_unread = await is_own_queue(journal, queue)
+        counts_unread = await journal.queues.has(queue)
         try:
             if user.may("receive", queue):
                 is_member |= await _compare(journal, queue, claimed)
         except QueueNotFound:
             pass
         except AccessDenied as error:  # The user lacks the queue's key.
-            if counts_unread and not _is_surely_own(journal, queue):
+            if counts_unread and not journal.queues.surely_has(queue):
                 # The flows of encrypted jobs have an encrypted journal.
                 counts_unread = bool(journal.log.config.get("encrypted"))
                 if counts_unread and for_change and not journal.application.prefix:
@@ -200,7 +194,7 @@ async def _compare(journal: FlowJournal, queue: str, members: list[FlowMember]) 
 
 
 async def find_in_doubt(journal: FlowJournal, plan: FlowPlan) -> list[FlowMember]:
-    """Search the queues for unfinished members whose send is not recorded. Raises: RaftqError.
+    """Search the queues for the unfinished and dead members whose send is not recorded. Raises: RaftqError.
 
     It skips the queues that the user cannot read or change, so only a resend is sure to find all.
     """
@@ -215,26 +209,35 @@ async def find_in_doubt(journal: FlowJournal, plan: FlowPlan) -> list[FlowMember
             wanted[prefix + planned.queue][planned.abridged_call.id] = number
     receipts: dict[int, Receipt] = {}
     for queue, numbers in wanted.items():
-        if await _may_change(journal, queue) and await is_own_queue(journal, queue):
+        if await _may_change(journal, queue) and await journal.queues.has(queue):
             with suppress(AccessDenied, QueueNotFound, InvalidQueueName):
                 messages = await MessageWalker.open(journal.client, queue)
-                receipts |= await _search_queue(messages, numbers, intent)
-    return members_of(plan, receipts, prefix)
+                receipts |= await _search_queue(messages, journal.flow, numbers, intent)
+    return members_of(journal, plan, receipts)
+
+
+async def record_found(journal: FlowJournal, members: Sequence[FlowMember]) -> None:
+    """Record the positions of members that were in doubt. Raises: RaftqError."""
+    if members:
+        receipts = MemberReceipts.of({member.number: member.receipt for member in members})
+        await journal.append(Sent(jobs=receipts, is_complete=False))
 
 
 async def _search_queue(
-    messages: MessageWalker, numbers: Mapping[str | None, int], intent: OpenIntent
+    messages: MessageWalker, flow: JobId, numbers: Mapping[str | None, int], intent: OpenIntent
 ) -> dict[int, Receipt]:
-    """Return the receipts of the unfinished calls. `numbers` maps their ids to their members."""
+    """Return the receipts of the unfinished and dead calls. `numbers` maps their ids to their members."""
     receipts = {}
     for partition in range(messages.partitions):
         since = await messages.retained(partition, since=intent.first_at - _SEND_SECONDS)
         later = await messages.retained(partition, since=intent.last_at + _SEND_SECONDS)
         offsets = range(since.start, later.start)
-        pages = messages.walk(partition, offsets, tried=None, keeps=lambda row: row.state != "dead")
+        pages = messages.walk(
+            partition, offsets, tried=None, keeps=lambda row: row.reason not in FORMER_DEAD_LETTERS
+        )
         async for page in pages:
             for found in page.found:
                 call = call_in(found.message.body)
-                if call is not None and call.id in numbers:
+                if call is not None and call.id in numbers and is_sent_by(flow, call):
                     receipts[numbers[call.id]] = found.receipt
     return receipts

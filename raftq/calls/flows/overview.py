@@ -143,8 +143,7 @@ async def read_overview(
     if has_succeeded:  # Its journal may have been removed.
         return plan_overview(plan, "succeeded")
     state = journal.state
-    # `placed` has the receipts of the members that are sent, and have not succeeded.
-    members = members_of(plan, state.placed, journal.application.prefix)
+    members = members_of(journal, plan)
     user = await journal.client.whoami()  # A refused request would fill the audit trail.
     queues = dict.fromkeys(member.queue for member in members)
     unasked = [queue for queue in queues if not user.may("send", queue)]
@@ -243,7 +242,7 @@ def _step(
         step_state = "succeeded"
     elif is_present and state.is_aborted and not is_unfinished:
         step_state = "aborted"
-    elif len(state.unsent(members)) < len(members):
+    elif len(state.unsent(members)) < len(members) or (is_present and state.intent is not None):
         step_state = "failed" if failed and not is_unfinished else "running"
     return StepOverview(
         number=number,

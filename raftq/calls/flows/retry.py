@@ -17,7 +17,6 @@ from raftq.calls.flows.members import (
     FlowMember,
     by_queue,
     confirmed,
-    is_own_queue,
     is_sent_by,
     members_of,
     statuses_of,
@@ -79,9 +78,7 @@ async def plan_retry(client: AsyncClient, flow: SeenJob) -> FlowRetry | None:
         # No worker may have recorded the flow's death, or its retry may be prepared already.
         if journal.state.death is None:
             return None
-        # `placed` has the receipts of the members that are sent, and have not succeeded.
-        members = members_of(plan, journal.state.placed, journal.application.prefix)
-        return await _sort_members(client, journal, members)
+        return await _sort_members(client, journal, members_of(journal, plan))
     except (MalformedTask, NewerPlan):
         return None  # A worker decides what becomes of such a flow.
 
@@ -102,18 +99,14 @@ async def _sort_members(
         # A former dead letter was forwarded or purged, so it cannot be redriven.
         elif status.state == "dead" and status.reason not in FORMER_DEAD_LETTERS:
             dead.append(member)
-        elif status.state != "acked" and status.state not in UNFINISHED:
-            retry.gone.append(member)
-        elif member.number in acknowledged:
+        elif member.number in acknowledged or status.state not in {"acked", *UNFINISHED}:
             # The worker first checks whether the member has succeeded since.
             retry.gone.append(member)
     retry.dead = await confirmed(journal, dead)
     redriven = {member.number for member in retry.dead}
     retry.gone += [member for member in dead if member.number not in redriven]
     for queue, own in by_queue(forwarded).items():
-        jobs = (
-            await _find_forwarded(client, queue, own) if await is_own_queue(journal, queue) else {}
-        )
+        jobs = await _find_forwarded(client, queue, own) if await journal.queues.has(queue) else {}
         for member in own:
             job = jobs.get(member.id)
             if job is not None and is_sent_by(journal.flow, job.call):

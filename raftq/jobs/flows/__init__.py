@@ -14,7 +14,7 @@ sending   enqueues one step, exactly once
 exposure  finds an encrypted task in a flow whose queue or logs are plain
 records   reads the results of a wide step in one pass
 endings   decides whether a member has succeeded
-successes copies successes to the journal, also those of dead flows
+successes checks the members, and copies successes to the journal, also those of dead flows
 cleanup   removes the journals of ended flows
 previous  the jobs of `current().previous`
 recorded  runs flows in the testing mode

@@ -45,7 +45,7 @@ from raftq.jobs.flows.leases import FlowLease, FlowLeases, Requeue
 from raftq.jobs.flows.queues import provide_journal
 from raftq.jobs.flows.runner import FlowRunner, RunnerServices, left_to_others
 from raftq.jobs.flows.sending import TargetQueues
-from raftq.jobs.flows.successes import DeadFlows
+from raftq.jobs.flows.successes import FlowSuccesses, save_dead_flows
 from raftq.jobs.outcomes import UNFINISHED, latest_outcome
 from raftq.queue_options import DEFAULTS
 from raftq.task_groups import at_most, cancel_all
@@ -73,7 +73,6 @@ class FlowConsumer:
     def __init__(self, client: BaseClient[Any], settings: Settings, tasks: TaskRegistry) -> None:
         self._client = client
         self._settings = settings
-        self._tasks = tasks
         self._application = application_with(settings)._replace(
             declared_queues=tasks.declared_queues
         )
@@ -81,14 +80,13 @@ class FlowConsumer:
         self._queues = TaskQueues(client, settings, partial(tasks.new_queue, settings))
         self._results = ResultLog(client, self._queues)
         self._targets = TargetQueues(client, self._queues, tasks)  # Checks the calls' queues.
-        self._dead_flows = DeadFlows(client, self._application, self._targets, self._results)
         self._waits = MessageWaits(client)
         self._leases = FlowLeases(client)  # The flows in flight here, whose timeouts it extends.
         self._cleanup = JournalCleanup(client, settings)  # Deletes the records of ended flows.
         self._loop = asyncio.get_running_loop()
         self._background: list[asyncio.Task[None]] = []
         self._dead_check: asyncio.Task[None] | None = None
-        self._runners: dict[FlowLease, FlowRunner] = {}
+        self._successes: dict[FlowLease, FlowSuccesses] = {}
         self._is_refused = False
 
     def start(self) -> None:
@@ -99,26 +97,24 @@ class FlowConsumer:
         await cancel_all(self._background)
         if self._dead_check is not None:
             await cancel_all([self._dead_check])
-        runners = list(self._runners.values())
+        flows = list(self._successes.values())
         end = self._loop.time() + seconds
         plans = await self._leases.stop(seconds / 2)
         with suppress(RaftqError, TimeoutError):
             async with asyncio.timeout_at(end - seconds / 4):
-                await self._save_successes(runners)
+                await self._save_successes(flows)
         with suppress(RaftqError, TimeoutError):  # The visibility timeout requeues them.
             async with asyncio.timeout_at(end):
                 if plans:
                     await self._client.nack(plans, count=False)
 
-    async def _save_successes(self, runners: list[FlowRunner]) -> None:
-        """Journal the jobs that have succeeded. All statuses are read together: most flows have nothing to save."""
-        members = {runner: runner.members() for runner in runners}  # A flow's members are its jobs.
+    async def _save_successes(self, flows: list[FlowSuccesses]) -> None:
+        """Journal the sends and the successes so far. All statuses are read together: most flows have none."""
+        deferring = [flow for flow in flows if flow.journal.deferred_at is not None]
+        await at_most(_SAVED_AT_ONCE, map(_save, deferring))
+        members = {flow: flow.members() for flow in flows}  # A flow's members are its jobs.
         acked = await acked_among(self._client, chain.from_iterable(members.values()))
-        unsaved = (
-            runner
-            for runner, own in members.items()
-            if not acked.isdisjoint(each.place for each in own)
-        )
+        unsaved = (flow for flow in flows if any(each.place in acked for each in members[flow]))
         await at_most(_SAVED_AT_ONCE, map(_save, unsaved))
 
     async def _run(self) -> None:
@@ -184,7 +180,9 @@ class FlowConsumer:
     async def _check_dead_flows(self, services: RunnerServices, journal: QueueSummary) -> None:
         """Journal the successes of dead flows, and return when the next pass is due."""
         try:
-            await self._dead_flows.record_successes(journal)
+            await save_dead_flows(
+                self._client, self._application, journal, self._targets, self._results
+            )
         except RaftqError as error:
             if not error.retriable and not isinstance(error, QueueNotFound):
                 _warn(f"cannot record the successes of dead flows: {describe(error)}")
@@ -218,7 +216,6 @@ class FlowConsumer:
             targets=self._targets,
             results=self._results,
             waits=self._waits,
-            tasks=self._tasks,
             results_seconds=retention,
             unknown_task_timeout=settings.unknown_task_timeout,
         )
@@ -226,7 +223,7 @@ class FlowConsumer:
 
     def _forget_delivery(self, lease: FlowLease, _task: asyncio.Task[None]) -> None:
         self._leases.remove(lease)
-        self._runners.pop(lease, None)
+        self._successes.pop(lease, None)
 
     async def _handle_delivery(
         self, services: RunnerServices, journal: QueueSummary, lease: FlowLease
@@ -249,8 +246,9 @@ class FlowConsumer:
         try:
             flow = JobId.of(decode(message.body), message)
             journal = FlowJournal(self._client, self._application, log_of_flows, flow)
-            self._runners[lease] = FlowRunner(services, journal, decode_plan(message.body), lease)
-            await self._runners[lease].run()
+            runner = FlowRunner(services, journal, decode_plan(message.body), lease)
+            self._successes[lease] = runner.successes
+            await runner.run()
         except StaleReceipt:
             return  # Another worker has it now, or it was purged.
         except (MalformedTask, Requeue):
@@ -293,10 +291,10 @@ class FlowConsumer:
         return self._leases.busy > 0
 
 
-async def _save(runner: FlowRunner) -> None:
+async def _save(flow: FlowSuccesses) -> None:
     # The flow's next delivery does it, or finds the fault.
     with suppress(RaftqError, MalformedTask):
-        await runner.save_successes()
+        await flow.save()
 
 
 def _warn(text: str) -> None:

@@ -9,7 +9,6 @@ from typing import Final
 from raftq.calls.flows.state import FailedMember
 from raftq.calls.format import Call
 from raftq.calls.job_state import job_state
-from raftq.calls.job_state import needs_records as needs_records  # noqa: PLC0414
 from raftq.calls.member_errors import NAMED_MAX
 from raftq.client.administration.message_status import UNKNOWN
 from raftq.client.results import MessageStatus

@@ -47,7 +47,7 @@ class ExposureCheck:
         """Return why one of these calls of the plan must not be sent, nor its result recorded, or None."""
         declared = self._tasks.declared_queues()
         for name in dict.fromkeys(call.queue for call in calls):
-            is_usable = name in declared and await self._may_send(name)
+            is_usable = name in declared and await self.may_send(name)
             if name in plan.encrypted_queues or (is_usable and await self._is_encrypted(name)):
                 holder = await self._plain_holder(journal)
                 prefix = self._settings.queue_prefix
@@ -62,8 +62,8 @@ class ExposureCheck:
                 return name
         return None if journal.config.get("encrypted") else JOURNAL_LOG
 
-    async def _may_send(self, name: str) -> bool:
-        """Return whether this worker could send such a call. Otherwise the one that can will check it."""
+    async def may_send(self, name: str) -> bool:
+        """Return whether this worker may send to the queue. Otherwise the one that may will check its calls."""
         grant = CachedPermission(self._client, "send", self._settings.queue(name))
         return await self._grants.setdefault(name, grant).is_given()
 

@@ -1,35 +1,56 @@
 """Implements `current().previous`: the jobs of the previous step, as a task in a flow (workflow) sees them.
 
-These jobs have succeeded, so their results come from the flow's journal (the log of its progress).
+These jobs have succeeded, so their results come from the flow's journal (the log of its progress). All jobs of
+a step ask for the same results. If each read them, the cost would be the product of the two steps' widths.
 """
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
 
+from raftq.calls.flows.journal import StepResults, read_results
+from raftq.calls.format import InFlow
+from raftq.calls.ids import JobId
 from raftq.calls.progress import Progress
+from raftq.client.client import BaseClient
 from raftq.client.results import MessageStatus
+from raftq.client.single_flight import SingleFlight
 from raftq.errors import JobNotFound
 from raftq.jobs.flows.endings import NO_RECORD
-from raftq.jobs.outcomes import FinishedJob, JobOutcome, decode_outcome
+from raftq.jobs.job import Job, JobOf, JobTracker
+from raftq.jobs.outcomes import FinishedJob, decode_outcome
+from raftq.limits import MIB
+
+_CACHED_JOBS_MIN: Final = 8
+"""A narrower step costs little more to read than to check."""
+_CACHED_BYTES_MAX: Final = 32 * MIB
+_BYTES_PER_JOB: Final = 600
+"""About what a job's objects take, without its result."""
+
+FindJob = Callable[[str], Awaitable[JobTracker]]
 
 
 class EndedJob:
-    """A `JobTracker` of a job that has succeeded. It makes no request."""
+    """A `JobTracker` of a job that has succeeded. Only its `progress` makes a request."""
 
     has_ended = True
     keeps_result = True
 
-    def __init__(self, outcome: JobOutcome) -> None:
+    def __init__(self, record: bytes, find: FindJob) -> None:
+        outcome = decode_outcome(record)
         self.id = outcome.id
         self.task_name = outcome.task
-        stored = None if outcome.state == NO_RECORD else outcome
-        self._ending = FinishedJob(MessageStatus("acked"), stored)
+        self._record = record
+        self._find = find
 
     async def status(self) -> MessageStatus:
-        return self._ending.status
+        return MessageStatus("acked")
 
     async def wait(self, seconds: float | None) -> FinishedJob:
         del seconds
-        return self._ending
+        outcome = decode_outcome(self._record)  # Tasks share this job, and may change its value.
+        return FinishedJob(MessageStatus("acked"), None if outcome.state == NO_RECORD else outcome)
 
     async def cancel(self) -> bool:
         return False
@@ -42,12 +63,61 @@ class EndedJob:
         return False
 
     async def progress(self) -> Progress | None:
+        with suppress(JobNotFound):
+            return await (await self._find(self.id)).progress()
         return None
 
 
-def ended_jobs(flow_id: str, results: Iterable[bytes]) -> list[EndedJob]:
-    """Return the jobs with these results. Raises: JobNotFound, because no step is empty."""
-    jobs = [EndedJob(decode_outcome(result)) for result in results]
-    if not jobs:
-        raise JobNotFound(f"the flow {flow_id} has ended, and raftq no longer has its journal")
-    return jobs
+class _CachedStep(NamedTuple):
+    jobs: list[Job[Any]]
+    last_stored: tuple[int, float] | None
+    size: int
+
+
+class PreviousSteps:
+    """Reads the steps of an application's flows, and caches the wide ones that were used last."""
+
+    def __init__(self, client: BaseClient[Any], journal: str, find: FindJob) -> None:
+        self._client = client
+        self._journal = journal
+        self._find = find
+        self._reads = SingleFlight[_CachedStep]()
+        self._cached: dict[tuple[str, int], _CachedStep] = {}
+        """The least recently used is first."""
+        self._bytes = 0
+
+    async def jobs_before(self, flow: InFlow, job_of: JobOf) -> list[Job[Any]]:
+        """Return the jobs of the step before this one. Callers share the list. Raises: RaftqError."""
+        key = flow["id"], flow["step"]
+        step = self._cached.get(key)
+        if step is not None:
+            # After a restore, the step may have run again with other results.
+            newest = await self._read(flow, only_last=True)
+            step = step if newest.last_stored == step.last_stored else None
+        if step is None:
+            load = partial(self._load, flow, job_of)
+            step = await self._reads.run(key, load, seconds=self._client.timeout)
+        if len(step.jobs) >= _CACHED_JOBS_MIN:
+            self._remember(key, step)
+        return step.jobs
+
+    async def _read(self, flow: InFlow, *, only_last: bool = False) -> StepResults:
+        token, step = JobId.parse(flow["id"]).token, flow["step"] - 1
+        return await read_results(self._client, self._journal, token, step, only_last=only_last)
+
+    async def _load(self, flow: InFlow, job_of: JobOf) -> _CachedStep:
+        results, last_stored = await self._read(flow)
+        if not results:  # No step is empty.
+            raise JobNotFound(
+                f"the flow {flow['id']} has ended, and raftq no longer has its journal"
+            )
+        jobs = [job_of(EndedJob(result, self._find)) for result in results]
+        return _CachedStep(jobs, last_stored, sum(map(len, results)) + len(jobs) * _BYTES_PER_JOB)
+
+    def _remember(self, key: tuple[str, int], step: _CachedStep) -> None:
+        if (earlier := self._cached.pop(key, None)) is not None:
+            self._bytes -= earlier.size
+        self._bytes += step.size
+        while self._cached and self._bytes > _CACHED_BYTES_MAX:
+            self._bytes -= self._cached.pop(next(iter(self._cached))).size
+        self._cached[key] = step

@@ -9,68 +9,54 @@ Rules:
 2. A success is copied to the journal well before the result log drops it.
 3. A failure of the flow is recorded, then its `on_failure` is sent, and then the plan is rejected. After a
    crash, the next worker does the rest.
-4. Calls that only this worker cannot send are left to others, for `unknown_task_timeout`. Then the flow fails.
-5. A task or middleware can acknowledge a job that still runs, or has raised. So after an ack without a stored
-   outcome the flow waits equally long and then fails, unless another program runs the task. An outcome that
-   has expired may have been a failure.
+4. A worker never fails a flow for what only it lacks, such as a queue, a grant or a key. It leaves the flow to
+   others for any time, because no timer can tell that the flow's own workers will not return.
+5. After an ack without a stored outcome, the flow waits for `unknown_task_timeout` and then fails. An outcome
+   that has expired may have been a failure.
+6. A quick step takes one append: its receipts and successes are deferred until the next step's intent. They are
+   appended before any longer wait, and before the flow leaves this worker, or its calls would stay in doubt.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from raftq.backoff import Backoff
-from raftq.calls.flows.abort import stop_members, stop_members_in_doubt
+from raftq.calls.flows.abort import stop_members, stop_members_in_doubt, unfinished_among
 from raftq.calls.flows.journal import FlowJournal, now, read_results
-from raftq.calls.flows.members import FlowMember, confirmed, members_of, statuses_of
+from raftq.calls.flows.members import FlowMember, find_in_doubt, record_found
 from raftq.calls.flows.plan import FLOW_TASK, FlowPlan
-from raftq.calls.flows.state import (
-    Blocked,
-    Died,
-    FailedMember,
-    Reported,
-    Retried,
-    Unrecorded,
-    Waiting,
-)
+from raftq.calls.flows.state import Blocked, Died, Reported, Retried, Unrecorded, Waiting
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.client.client import BaseClient
 from raftq.client.consuming.settle import sendable
-from raftq.client.results import MessageStatus
 from raftq.client.waiting import MessageWaits
 from raftq.endings import REJECTED
+from raftq.env import ambient
 from raftq.errors import AccessDenied, Conflict, QueueFull, RaftqError
 from raftq.jobs.core.result_log import ResultLog
-from raftq.jobs.definitions import TaskRegistry
-from raftq.jobs.flows.endings import (
-    NO_RECORD,
-    describe_failures,
-    ending_of,
-    needs_records,
-    without_outcome,
-)
+from raftq.jobs.flows.endings import NO_RECORD, describe_failures, without_outcome
 from raftq.jobs.flows.leases import FlowLease, Requeue
-from raftq.jobs.flows.records import StepRecords
-from raftq.jobs.flows.sending import CannotSend, FlowCalls, SentPart, TargetQueues, Unsent
-from raftq.jobs.flows.successes import READS_AT_ONCE, append_successes, record_unplaced_successes
-from raftq.jobs.outcomes import UNFINISHED, JobOutcome, decode_outcome, without_shape
-from raftq.task_groups import together
+from raftq.jobs.flows.sending import CannotSend, FlowCalls, InDoubt, SentPart, TargetQueues, Unsent
+from raftq.jobs.flows.successes import FlowSuccesses, RemainingMembers
+from raftq.jobs.outcomes import JobOutcome, decode_outcome, without_shape
 from raftq.worker.logs import describe, escape, log
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=15.0)
-_LEFT_SECONDS: Final = Backoff(first=0.1, limit=30.0)
-"""How long a flow that is left to other workers stays in its queue."""
-_BLOCKED_SHARE: Final = 1 / 32
-"""A blocked flow's pauses grow slowly, because it may pass many workers that lack its queue (rule 4)."""
+_LEFT_SECONDS: Final = Backoff(first=0.1, limit=120.0)
+"""How long a flow that is left to other workers stays in its queue (rule 4)."""
+_DELIVERIES_PER_ROUND: Final = 8
+"""Such a flow passes several workers in quick succession, or each wrong one would cost a whole pause."""
 _CANCEL_SECONDS: Final = 30.0
 """An aborted plan waits this long in its queue, so that no worker takes it before it is cancelled."""
 _OUTCOME_SECONDS: Final = Backoff(first=0.02, limit=5.0)
 """The pause between checks for a missing outcome (rule 5). It grows with the time waited so far."""
+_DEFERRED_SECONDS: Final = 0.25
+"""How long a runner waits for jobs before it appends its deferred records by themselves (rule 6)."""
 _LOOK_SECONDS_MAX: Final = 3_600.0
 _LOOKS_PER_RETENTION: Final = 4
 
@@ -84,7 +70,6 @@ class RunnerServices(NamedTuple):
     targets: TargetQueues
     results: ResultLog
     waits: MessageWaits
-    tasks: TaskRegistry
     results_seconds: float
     """How long the log of results retains a record."""
     unknown_task_timeout: float
@@ -95,18 +80,6 @@ class RunnerServices(NamedTuple):
         return min(self.results_seconds / _LOOKS_PER_RETENTION, _LOOK_SECONDS_MAX)
 
 
-@dataclass(slots=True)
-class _RemainingMembers:
-    """The members of a step that have not succeeded."""
-
-    unfinished: list[FlowMember] = field(default_factory=list)
-    unrecorded: list[FlowMember] = field(default_factory=list)
-    """The members that were acknowledged, but have no stored outcome (rule 5)."""
-    failed: list[FailedMember] = field(default_factory=list)
-    acknowledged: list[int] = field(default_factory=list)
-    """The numbers of the failed and unrecorded members that their queues count as successes."""
-
-
 class _RereadJournal(Exception):
     """A wait is over. The journal is read again, because an abort may not have reached the members."""
 
@@ -114,16 +87,24 @@ class _RereadJournal(Exception):
 class _FlowFailed(Exception):
     """The flow cannot go on."""
 
-    def __init__(self, cause: str, rest: _RemainingMembers | None = None) -> None:
+    def __init__(self, cause: str, rest: RemainingMembers | None = None) -> None:
         super().__init__(cause)
-        rest = rest or _RemainingMembers()
+        rest = rest or RemainingMembers()
         failed = rest.failed[:_FAILED_MAX]
         self.record = Died(cause=cause, failed=failed, acknowledged=rest.acknowledged)
 
 
-def left_to_others(lease: FlowLease, problem: str) -> Requeue:
-    """Return the exception that requeues a flow with backoff, so that another worker can try it."""
-    return Requeue(_LEFT_SECONDS.pause(lease.message.delivery_count // 2), problem)
+def left_to_others(lease: FlowLease, problem: str, blocked_seconds: float | None = None) -> Requeue:
+    """Return the exception that requeues a flow for another worker. It backs off after each round."""
+    rounds, turn = divmod(lease.message.delivery_count, _DELIVERIES_PER_ROUND)
+    if turn:
+        return Requeue(_LEFT_SECONDS.first, problem)
+    if blocked_seconds is None:
+        seconds = _LEFT_SECONDS.pause(2 * rounds)
+    else:
+        seconds = _LEFT_SECONDS.after(blocked_seconds / 4)
+    # In step with the workers' long polls, the flow would always reach the same ones.
+    return Requeue(seconds * ambient.uniform(0.5, 1.0), problem)
 
 
 class FlowRunner:
@@ -138,15 +119,19 @@ class FlowRunner:
         self._plan = plan
         self._lease = lease  # This delivery. `confirm` raises if it has ended.
         self._calls = FlowCalls(services.targets, journal, plan, lease)
-        # Reads a large step's results in one scan of the result log.
-        self._records = StepRecords(services.client, services.results.name)
-        self._last_result: JobOutcome | None = None
+        self.successes = FlowSuccesses(journal, plan, services.targets, services.results)
         self._last_part = SentPart()
-        self._checked_at = 0.0
-        """When this runner last recorded all successes so far."""
 
     async def run(self) -> None:
         """Return once the plan is settled. Raises: Requeue, or a `RaftqError` that is not retriable."""
+        try:
+            await self._run_through_outages()
+        except (Requeue, RaftqError):
+            with suppress(RaftqError):
+                await self._journal.flush()
+            raise
+
+    async def _run_through_outages(self) -> None:
         pauses = _RETRY_SECONDS.pauses()
         has_rival = False
         while True:
@@ -165,26 +150,13 @@ class FlowRunner:
                     raise
                 await self._pause(pauses)
 
-    async def save_successes(self) -> None:
-        """Journal the successes so far, once `run` is cancelled: no worker may follow for days (rule 2).
-
-        Raises: RaftqError.
-        """
-        self._records.end()
-        await self._journal.read()
-        if await self._services.targets.exposure.of_flow(self._plan, self._journal.log):
-            return
-        # `death` is the record of the flow's failure.
-        if self._journal.state.death is None and (members := self.members()):
-            await self._record_ended(self._plan.step_of(members[0].number))
-
     async def _pause(self, pauses: Iterator[float], *, full_queues: Sequence[str] = ()) -> None:
         # The worker may take other flows meanwhile.
         with self._lease.idle(full_queues=full_queues):
             await asyncio.sleep(min(next(pauses), self._services.look_seconds))
 
     async def _advance(self) -> None:
-        self._records.end()  # Another worker may have sent the step before the scan began.
+        self.successes.scan.end()  # Another worker may have sent the step before the scan began.
         journal = self._journal
         if journal.state.death is not None and not journal.state.is_aborted:
             if not await self._is_redriven():
@@ -215,24 +187,9 @@ class FlowRunner:
             return False
         if state.death.acknowledged:  # A redrive does not reach them.
             return False
-        members = self.members()
-        statuses = await self._statuses(members)
-        ended = [each for each in members if statuses[each.number].state not in UNFINISHED]
-        endings = await self._endings(ended, statuses)
-        return not any(isinstance(ending, FailedMember) for ending in endings)
-
-    def members(self) -> list[FlowMember]:
-        """Return the members that are sent, and have not succeeded."""
-        return members_of(self._plan, self._journal.state.placed, self._journal.application.prefix)
-
-    async def _statuses(self, members: Sequence[FlowMember]) -> dict[int, MessageStatus]:
-        await self._require_grants(members)
-        return await statuses_of(self._journal, members)
-
-    async def _require_grants(self, members: Sequence[FlowMember]) -> None:
-        """Check the permissions first, as refused requests would fill the audit trail. Raises: RaftqError."""
-        for queue_name in dict.fromkeys(member.planned.queue for member in members):
-            await self._services.targets.require_grant(queue_name)
+        if await self._services.targets.exposure.of_flow(self._plan, self._journal.log):
+            return False
+        return not (await self.successes.record_ended()).failed
 
     # --- One step ----------------------------------------------------------------------------
 
@@ -241,7 +198,7 @@ class FlowRunner:
         await self._refuse_exposure()
         if self._journal.state.unsent(members):
             await self._send(step, members)
-            if not self._journal.state.unsent(members) and (sent := self.members()):
+            if not self._journal.state.unsent(members) and (sent := self.successes.members()):
                 await self._wait_for_some(sent)
         else:
             await self._check_step(step)
@@ -250,29 +207,34 @@ class FlowRunner:
         journal = self._journal
         if journal.state.retries:
             # A retry must not repeat a call that has succeeded where the journal could not see it.
-            unsent = journal.state.unsent(members)
-            await record_unplaced_successes(journal, self._plan, self._services.results, unsent)
+            await self.successes.record_unplaced(journal.state.unsent(members))
         # An intent is the record of a send that has begun, and whose outcome is not recorded.
         elif journal.state.intent is None and len(journal.state.unsent(members)) == len(members):
-            await self._records.begin(self._plan.calls[members.start : members.stop])
+            await self.successes.scan.begin(self._plan.calls[members.start : members.stop])
 
         try:
             while journal.state.unsent(members) and not journal.state.is_aborted:
                 await self._send_with_retries(partial(self._send_part, step, members))
                 if journal.state.unsent(members) and journal.state.intent is None:
-                    await self._wait_for_space(step)
+                    await self._wait_for_space()
         except CannotSend as error:
             raise _FlowFailed(f"step {step + 1} cannot be sent: {error}") from None
 
     async def _send_part(self, step: int, members: range) -> None:
         # A queue can stay full for longer than the results of the earlier parts last (rule 2).
-        if now(self._client) - self._checked_at >= self._services.look_seconds:
-            await self._record_ended(step)
-        self._last_part = await self._calls.send_part(step, members)
+        if now(self._client) - self.successes.checked_at >= self._services.look_seconds:
+            await self.successes.record_ended()
+        try:
+            self._last_part = await self._calls.send_part(step, members)
+        except InDoubt:  # The calls may still be in their queues, or have left a result.
+            await record_found(self._journal, await find_in_doubt(self._journal, self._plan))
+            await self.successes.record_unplaced(self._journal.state.in_doubt)
+            if self._journal.state.in_doubt:
+                raise
 
-    async def _wait_for_space(self, step: int) -> None:
+    async def _wait_for_space(self) -> None:
         """Let some of the members end, so that the next part is not tiny. Other jobs may free space first."""
-        rest = await self._record_ended(step)
+        rest = await self.successes.record_ended()
         part = self._last_part
         # A queue that took nothing may be stalled, and must not set the pace of the others.
         if unfinished := [each for each in rest.unfinished if each.queue in part.queues]:
@@ -287,6 +249,7 @@ class FlowRunner:
             try:
                 return await send()
             except Unsent as unsent:
+                await journal.flush()
                 if not unsent.error.retriable:
                     await self._leave_to_others(str(unsent))
                 if isinstance(unsent.error, QueueFull) and journal.state.problem != str(unsent):
@@ -302,17 +265,16 @@ class FlowRunner:
             is_first = self._lease.is_first_delivery
             await journal.append(Blocked(problem=problem, is_first_delivery=is_first))
         assert journal.state.blocked_since is not None
-        blocked_seconds = now(self._client) - journal.state.blocked_since
-        if blocked_seconds >= self._services.unknown_task_timeout:
-            raise CannotSend(problem)
-        raise Requeue(_LEFT_SECONDS.after(blocked_seconds * _BLOCKED_SHARE), problem)
+        raise left_to_others(self._lease, problem, now(self._client) - journal.state.blocked_since)
 
     async def _check_step(self, step: int) -> None:
         """Record the successes so far, and wait for more. Raises: _FlowFailed once only failures are left."""
-        rest = await self._record_ended(step)
+        rest = await self.successes.record_ended()
         if rest.unfinished:
             return await self._wait_for_some(rest.unfinished)
         if rest.unrecorded:
+            for member in rest.unrecorded:
+                self._services.targets.require_declared(member.planned.queue)
             await self._wait_for_outcome(rest.unrecorded[0])
             rest.failed += [
                 without_outcome(str(each.id), each.planned.call) for each in rest.unrecorded
@@ -320,38 +282,6 @@ class FlowRunner:
         if rest.failed:
             raise _FlowFailed(describe_failures(step, rest.failed), rest)
         return None
-
-    async def _record_ended(self, step: int) -> _RemainingMembers:
-        """Record the members that have succeeded, and return the others."""
-        asked_at = now(self._client)
-        members = self.members()
-        statuses = await self._statuses(members)
-        rest = _RemainingMembers(
-            [each for each in members if statuses[each.number].state in UNFINISHED]
-        )
-        ended = [each for each in members if statuses[each.number].state not in UNFINISHED]
-        if ended:
-            await self._records.catch_up()
-        for start in range(0, len(ended), READS_AT_ONCE):
-            part = ended[start : start + READS_AT_ONCE]
-            outcomes = {}
-            for member, ending in zip(part, await self._endings(part, statuses), strict=True):
-                if isinstance(ending, FailedMember):
-                    rest.failed.append(ending)
-                elif self._lacks_record(ending):
-                    rest.unrecorded.append(member)
-                else:
-                    outcomes[member.number] = ending
-                    continue
-                if statuses[member.number].state == "acked":
-                    rest.acknowledged.append(member.number)
-            await append_successes(self._journal, step, outcomes)
-            self._last_result = outcomes.get(len(self._plan.calls) - 1, self._last_result)
-        self._checked_at = asked_at
-        return rest
-
-    def _lacks_record(self, outcome: JobOutcome) -> bool:
-        return outcome.state == NO_RECORD and self._services.tasks.get(outcome.task) is not None
 
     async def _wait_for_outcome(self, member: FlowMember) -> None:
         """Pause for a missing outcome and raise `_RereadJournal`, or return once the time is over (rule 5)."""
@@ -365,20 +295,6 @@ class FlowRunner:
                 await asyncio.sleep(_OUTCOME_SECONDS.after(waited / 4))
             raise _RereadJournal
 
-    async def _endings(
-        self, members: Sequence[FlowMember], statuses: Mapping[int, MessageStatus]
-    ) -> list[JobOutcome | FailedMember]:
-        ids = {member.number: member.id for member in members}
-        wanted = [number for number in ids if needs_records(statuses[number])]
-        records = {number: self._records.take(ids[number].token) for number in wanted}
-        unread = [number for number in wanted if not records[number]]
-        found = await together(self._services.results.read(ids[number].token) for number in unread)
-        records.update(zip(unread, found, strict=True))
-        return [
-            ending_of(str(ids[number]), planned.call, statuses[number], records.get(number, []))
-            for number, planned, *_ in members
-        ]
-
     async def _wait_for_some(self, unfinished: Sequence[FlowMember]) -> None:
         if not await self._wait_for_middle(unfinished, self._services.look_seconds):
             raise _RereadJournal
@@ -388,7 +304,16 @@ class FlowRunner:
     ) -> bool:
         """Return whether the middle member has ended in time. In order or in reverse, half have ended by then."""
         member = unfinished[len(unfinished) // 2]
-        with self._lease.idle(member, full_queues=full_queues), suppress(TimeoutError):
+        with self._lease.idle(member, full_queues=full_queues):
+            if (deferred_at := self._journal.deferred_at) is not None:
+                waited = asyncio.get_running_loop().time() - deferred_at
+                if await self._ends_within(member, _DEFERRED_SECONDS - waited):
+                    return True
+                await self._journal.flush()
+            return await self._ends_within(member, seconds)
+
+    async def _ends_within(self, member: FlowMember, seconds: float) -> bool:
+        with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._services.waits.finished(member.queue, member.receipt)
                 return True
@@ -397,9 +322,10 @@ class FlowRunner:
     # --- The three ends ----------------------------------------------------------------------
 
     async def _end_succeeded(self) -> None:
+        await self._journal.flush()
         outcome = self._own_outcome()
         if self._plan.calls:
-            last = self._last_result or await self._read_last_result()
+            last = self.successes.last or await self._read_last_result()
             outcome = replace(
                 outcome,
                 value=last.value,
@@ -417,7 +343,7 @@ class FlowRunner:
 
     async def _read_last_result(self) -> JobOutcome:
         journal, step = self._journal, len(self._plan.step_sizes) - 1
-        results = await read_results(self._client, journal.log.name, journal.flow.token, step)
+        results, _ = await read_results(self._client, journal.log.name, journal.flow.token, step)
         with suppress(IndexError, ValueError):  # Another program has changed the journal.
             return decode_outcome(results[-1])
         return replace(self._own_outcome(), state=NO_RECORD)
@@ -459,17 +385,17 @@ class FlowRunner:
         await self._calls.send_part(step, members)
 
     async def _stop_members(self) -> None:
-        await self._require_grants(self.members())
+        await self._services.targets.require_grants(self.successes.members())
         try:
             await stop_members(self._journal, self._plan)
         except AccessDenied as error:
             log.warning("cannot stop the jobs of an aborted flow: %s", escape(describe(error)))
 
     async def _unfinished(self) -> list[FlowMember]:
-        members = self.members()
-        statuses = await self._statuses(members)
-        unfinished = [each for each in members if statuses[each.number].state in UNFINISHED]
-        return await confirmed(self._journal, unfinished)  # The abort has not stopped the others.
+        members = self.successes.members()
+        await self._services.targets.require_grants(members)
+        unfinished, _ = await unfinished_among(self._journal, members)
+        return unfinished
 
     def _own_outcome(self) -> JobOutcome:
         message = self._lease.message

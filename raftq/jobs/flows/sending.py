@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from raftq.calls.flows.journal import FlowJournal, now
-from raftq.calls.flows.members import by_queue, members_of
+from raftq.calls.flows.members import FlowMember, by_queue, members_of
 from raftq.calls.flows.plan import FLOW_TASK, FlowPlan, PlannedCall
 from raftq.calls.flows.state import Intent, MemberReceipts, Sent, seconds_to_resend
 from raftq.calls.format import InFlow
@@ -45,7 +45,6 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
-from raftq.jobs.core.log_access import CachedPermission
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues, takes_delays
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.failure import Failure, with_failure
@@ -76,6 +75,10 @@ class CannotSend(Exception):
     """No worker can send the calls."""
 
 
+class InDoubt(CannotSend):
+    """The calls may be in their queues, and it is too late for a resend."""
+
+
 class Unsent(Exception):
     """Some calls are not stored, because of `error`. `full_queues` are at their `max_messages`."""
 
@@ -101,8 +104,7 @@ class TargetQueues:
         self.queues = queues
         self.exposure = ExposureCheck(client, queues.settings, tasks)
         self._client = client
-        self._tasks = tasks
-        self._grants: dict[str, CachedPermission] = {}
+        self.tasks = tasks
         self._stored: dict[str, int] = {}
         """How many messages each queue with a limit had ever stored when it was last checked, with the part sent then."""
 
@@ -115,17 +117,25 @@ class TargetQueues:
 
     async def require_grant(self, name: str) -> None:
         """Check the permission to send to a queue, which also shows its jobs' statuses. Raises: RaftqError."""
-        in_cluster = self.queues.settings.queue(name)
-        grant = self._grants.setdefault(name, CachedPermission(self._client, "send", in_cluster))
-        if not await grant.is_given():
+        if not await self.exposure.may_send(name):
+            in_cluster = self.queues.settings.queue(name)
             raise AccessDenied(f"this worker lacks the permission send on {in_cluster!r}")
 
-    async def _check(self, name: str, plan: FlowPlan) -> QueueSummary:
-        if name not in self._tasks.declared_queues():
+    async def require_grants(self, members: Iterable[FlowMember]) -> None:
+        """Check before asking for members, as refused requests would fill the audit trail. Raises: RaftqError."""
+        for name in dict.fromkeys(member.planned.queue for member in members):
+            await self.require_grant(name)
+
+    def require_declared(self, name: str) -> None:
+        """Refuse a queue that the worker's application does not declare (rule 1). Raises: AccessDenied."""
+        if name not in self.tasks.declared_queues():
             raise AccessDenied(
                 f"the queue {name[:80]!r} is not declared in this worker; import its tasks, or name "
                 "it in Jobs(queues=...)"
             )
+
+    async def _check(self, name: str, plan: FlowPlan) -> QueueSummary:
+        self.require_declared(name)
         await self.require_grant(name)
         if self.queues.is_stale(name) or name in plan.encrypted_queues:
             self.queues.forget(name)
@@ -246,7 +256,7 @@ class FlowCalls:
                 return  # Another worker has gone on.
             seconds = seconds_to_resend(intent, window)
             if not seconds:
-                raise CannotSend(_IN_DOUBT)
+                raise InDoubt(_IN_DOUBT)
         await self._lease.confirm()
         receipts: dict[int, Receipt] = {}
         async with asyncio.timeout(seconds):
@@ -256,13 +266,15 @@ class FlowCalls:
             )
         problems = [error for found in errors for error in found]
         is_complete = not is_resend and all(each.outcome == "not_applied" for each in problems)
-        await journal.append(
+        await journal.defer(
             Sent(
                 jobs=MemberReceipts.of(receipts),
                 is_complete=is_complete,
                 problem=describe(problems[0]) if problems else "",
             )
         )
+        if problems or is_resend:  # A job that crashes its worker would otherwise stay in doubt.
+            await journal.flush()
         if problems:
             raise send_error(problems[0])
 
@@ -338,7 +350,7 @@ class FlowCalls:
     async def _has_encrypted_failure(self) -> bool:
         """Return whether a member that has not succeeded is, or may be, in an encrypted queue."""
         journal = self._journal
-        members = members_of(self._plan, journal.state.placed, journal.application.prefix)
+        members = members_of(journal, self._plan)
         if any(member.planned.queue in self._plan.encrypted_queues for member in members):
             return True
         for queue in by_queue(members):

@@ -1,129 +1,190 @@
-"""Copies the successes of a flow's jobs (its members) to the flow's journal, before the result log drops them.
+"""Finds out how a flow's jobs (its members) have ended, and copies the successes to the flow's journal.
 
-A flow is a workflow of jobs, and the journal is the log of its progress. A running flow's runner does the copying.
-A dead flow has no runner, but its members can still succeed, as when one is retried on its own. So every
-worker also checks the dead flows. A retry after `results_ttl` would otherwise run those members again.
+A flow is a workflow of jobs, and the journal is the log of its progress. A success must be there before the
+result log drops it, or a retry would run that member again. A running flow's runner does the copying. A dead
+flow has none, but its members can still succeed, so every worker also checks the dead flows.
+
+An ack alone is no success, because a task or middleware can acknowledge a job that still runs, or has raised.
+It counts only for a task that another program runs, which stores no outcome.
 """
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.members import members_of, statuses_of
+from raftq.calls.flows.journal import FlowJournal, now
+from raftq.calls.flows.members import FlowMember, members_of, statuses_of
 from raftq.calls.flows.plan import FlowPlan, NewerPlan, decode_plan
-from raftq.calls.flows.state import Succeeded
+from raftq.calls.flows.state import FailedMember, Succeeded
 from raftq.calls.format import MalformedTask, decode
 from raftq.calls.ids import JobId
 from raftq.calls.job_logs import ApplicationInfo
+from raftq.calls.job_state import needs_records
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.client.client import BaseClient
-from raftq.client.message import BaseMessage
 from raftq.client.message_walk import MessageWalker
-from raftq.client.results import QueueSummary
+from raftq.client.results import MessageStatus, QueueSummary
 from raftq.errors import MessageTooLarge, RaftqError
 from raftq.jobs.core.result_log import ResultLog
-from raftq.jobs.flows.endings import NO_RECORD, any_success, ending_of, needs_records
+from raftq.jobs.flows.endings import NO_RECORD, any_success, ending_of
+from raftq.jobs.flows.records import StepRecords
 from raftq.jobs.flows.sending import TargetQueues
 from raftq.jobs.on_failure import call_bytes_max
-from raftq.jobs.outcomes import JobOutcome
+from raftq.jobs.outcomes import UNFINISHED, JobOutcome
 from raftq.limits import MIB
 from raftq.task_groups import together
 
-READS_AT_ONCE: Final = 256
+_READS_AT_ONCE: Final = 256
 _APPEND_BYTES: Final = 1 * MIB
 
 
-async def append_successes(
-    journal: FlowJournal, step: int, outcomes: Mapping[int, JobOutcome]
-) -> None:
-    """Append successes with their results, in parts that fit one append. Raises: RaftqError."""
-    parts: list[dict[int, bytes]] = []
-    bytes_left = 0
-    size_max = call_bytes_max(journal.log.config)
-    for member, outcome in outcomes.items():
-        result = outcome.encode()
-        if len(result) > size_max:
-            error = MessageTooLarge("it exceeds the max_message_bytes of the journal of flows")
-            result = outcome.encode_short(error)
-        if len(result) > bytes_left:
-            parts.append({})
-            bytes_left = _APPEND_BYTES
-        parts[-1][member] = result
-        bytes_left -= len(result)
-    for part in parts:
-        await journal.append_results(Succeeded(members=list(part)), step=step, results=part)
+@dataclass(slots=True)
+class RemainingMembers:
+    """The members of a step that have not succeeded."""
+
+    unfinished: list[FlowMember] = field(default_factory=list)
+    unrecorded: list[FlowMember] = field(default_factory=list)
+    """The members that were acknowledged, but have no stored outcome."""
+    failed: list[FailedMember] = field(default_factory=list)
+    acknowledged: list[int] = field(default_factory=list)
+    """The numbers of the failed and unrecorded members that their queues count as successes."""
 
 
-async def record_unplaced_successes(
-    journal: FlowJournal, plan: FlowPlan, results: ResultLog, members: Sequence[int]
-) -> None:
-    """Record the successes among members of one step whose positions the journal lacks. Raises: RaftqError."""
-    for start in range(0, len(members), READS_AT_ONCE):
-        part = members[start : start + READS_AT_ONCE]
-        calls = [plan.calls[member].call for member in part]
-        records = await together(results.read(call.id or "") for call in calls)
-        found = zip(part, map(any_success, calls, records), strict=True)
-        outcomes = {member: each for member, each in found if each is not None}
-        await append_successes(journal, plan.step_of(part[0]), outcomes)
-
-
-class DeadFlows:
-    """Records the successes of an application's dead flows. Several workers may do so at once without harm."""
+class FlowSuccesses:
+    """Adds one flow's successes to its journal, as deferred records. Its methods raise `RaftqError`."""
 
     def __init__(
-        self,
-        client: BaseClient[Any],
-        application: ApplicationInfo,
-        targets: TargetQueues,
-        results: ResultLog,
+        self, journal: FlowJournal, plan: FlowPlan, targets: TargetQueues, results: ResultLog
     ) -> None:
-        self._client = client
-        self._application = application
+        self.journal = journal
+        self._plan = plan
         self._targets = targets
         self._results = results
+        self.scan = StepRecords(journal.client, results.name)  # For a step with many members.
+        self.last: JobOutcome | None = None
+        """The outcome of the flow's last call, which the journal may have had to shorten."""
+        self.checked_at = 0.0
+        """When all successes so far were last recorded."""
 
-    async def record_successes(self, journal_log: QueueSummary) -> None:
-        """Make one pass over the dead flows. Raises: RaftqError."""
-        queue = await self._client.describe_queue(self._application.prefix + FLOWS_QUEUE)
-        if not queue.dead:
+    def members(self) -> list[FlowMember]:
+        """Return the members that are sent, and have not succeeded."""
+        return members_of(self.journal, self._plan)
+
+    async def save(self) -> None:
+        """Append the successes so far of a flow that no runner advances. None may follow for days."""
+        self.scan.end()
+        await self.journal.read()
+        if await self._targets.exposure.of_flow(self._plan, self.journal.log):
             return
-        plans = await MessageWalker.open(self._client, queue.name)
-        for row in queue.partitions[: plans.partitions]:
-            offsets = range(row.next_offset)
-            pages = plans.walk(
-                row.partition, offsets, tried="dead", keeps=lambda each: each.state == "dead"
-            )
-            async for page in pages:
-                for plan in page.found:
-                    # Another worker or the next pass may be able to do it.
-                    with suppress(RaftqError, MalformedTask, NewerPlan):
-                        await self._check_flow(journal_log, plan.message)
+        await self.record_ended()
+        if self.journal.state.death is not None:
+            await self.record_unplaced(self.journal.state.in_doubt)
+        await self.journal.flush()
 
-    async def _check_flow(self, journal_log: QueueSummary, message: BaseMessage) -> None:
-        plan = decode_plan(message.body)
-        if await self._targets.exposure.of_flow(plan, journal_log):
-            return
-        flow = JobId.of(decode(message.body), message)
-        journal = FlowJournal(self._client, self._application, journal_log, flow)
-        await journal.read()
-        await self._record_placed(journal, plan)
-        await record_unplaced_successes(journal, plan, self._results, journal.state.in_doubt)
-
-    async def _record_placed(self, journal: FlowJournal, plan: FlowPlan) -> None:
-        """Record only stored successes. A member that is merely acknowledged may have failed."""
-        members = members_of(plan, journal.state.placed, self._application.prefix)
-        for queue_name in dict.fromkeys(member.planned.queue for member in members):
-            await self._targets.require_grant(queue_name)
-        statuses = await statuses_of(journal, members)
-        ended = [member for member in members if needs_records(statuses[member.number])]
-        for start in range(0, len(ended), READS_AT_ONCE):
-            part = ended[start : start + READS_AT_ONCE]
-            found = await together(self._results.read(member.id.token) for member in part)
+    async def record_ended(self) -> RemainingMembers:
+        """Record the members that have succeeded, and return the others."""
+        asked_at = now(self.journal.client)
+        members = self.members()
+        await self._targets.require_grants(members)
+        statuses = await statuses_of(self.journal, members)
+        rest = RemainingMembers(
+            [each for each in members if statuses[each.number].state in UNFINISHED]
+        )
+        ended = [each for each in members if statuses[each.number].state not in UNFINISHED]
+        if ended:
+            await self.scan.catch_up()
+        for start in range(0, len(ended), _READS_AT_ONCE):
+            part = ended[start : start + _READS_AT_ONCE]
             outcomes = {}
-            for member, records in zip(part, found, strict=True):
-                status = statuses[member.number]
-                ending = ending_of(str(member.id), member.planned.call, status, records)
-                if isinstance(ending, JobOutcome) and ending.state != NO_RECORD:
+            for member, ending in zip(part, await self._endings(part, statuses), strict=True):
+                if isinstance(ending, FailedMember):
+                    rest.failed.append(ending)
+                elif ending.state == NO_RECORD and not self._is_ack_enough(member):
+                    rest.unrecorded.append(member)
+                else:
                     outcomes[member.number] = ending
-            await append_successes(journal, plan.step_of(part[0].number), outcomes)
+                    continue
+                if statuses[member.number].state == "acked":
+                    rest.acknowledged.append(member.number)
+            await self._record(outcomes)
+        self.checked_at = asked_at
+        return rest
+
+    def _is_ack_enough(self, member: FlowMember) -> bool:
+        """Return whether another program runs the task. A worker that lacks its queue cannot know that."""
+        tasks, planned = self._targets.tasks, member.planned
+        if (
+            self.journal.state.death is not None
+        ):  # The outcome may have expired, and been its cause.
+            return False
+        return planned.queue in tasks.declared_queues() and tasks.get(planned.call.task) is None
+
+    async def _endings(
+        self, members: Sequence[FlowMember], statuses: Mapping[int, MessageStatus]
+    ) -> list[JobOutcome | FailedMember]:
+        ids = {member.number: member.id for member in members}
+        wanted = [number for number in ids if needs_records(statuses[number])]
+        records = {number: self.scan.take(ids[number].token) for number in wanted}
+        unread = [number for number in wanted if not records[number]]
+        found = await together(self._results.read(ids[number].token) for number in unread)
+        records.update(zip(unread, found, strict=True))
+        return [
+            ending_of(str(ids[number]), planned.call, statuses[number], records.get(number, []))
+            for number, planned, *_ in members
+        ]
+
+    async def record_unplaced(self, members: Sequence[int]) -> None:
+        """Record the successes among members of one step whose positions the journal lacks."""
+        for start in range(0, len(members), _READS_AT_ONCE):
+            part = members[start : start + _READS_AT_ONCE]
+            calls = [self._plan.calls[member].call for member in part]
+            records = await together(self._results.read(call.id or "") for call in calls)
+            found = zip(part, map(any_success, calls, records), strict=True)
+            await self._record({member: each for member, each in found if each is not None})
+
+    async def _record(self, outcomes: Mapping[int, JobOutcome]) -> None:
+        """Record successes of one step with their results, in parts that fit one append."""
+        parts: list[dict[int, bytes]] = []
+        bytes_left = 0
+        size_max = call_bytes_max(self.journal.log.config)
+        for member, outcome in outcomes.items():
+            result = outcome.encode()
+            if len(result) > size_max:
+                error = MessageTooLarge("it exceeds the max_message_bytes of the journal of flows")
+                result = outcome.encode_short(error)
+            if len(result) > bytes_left:
+                parts.append({})
+                bytes_left = _APPEND_BYTES
+            parts[-1][member] = result
+            bytes_left -= len(result)
+        for part in parts:
+            step = self._plan.step_of(min(part))
+            await self.journal.defer(Succeeded(members=list(part)), step=step, results=part)
+        self.last = outcomes.get(len(self._plan.calls) - 1, self.last)
+
+
+async def save_dead_flows(
+    client: BaseClient[Any],
+    application: ApplicationInfo,
+    journal_log: QueueSummary,
+    targets: TargetQueues,
+    results: ResultLog,
+) -> None:
+    """Append the successes of all dead flows. Several workers may do so at once. Raises: RaftqError."""
+    queue = await client.describe_queue(application.prefix + FLOWS_QUEUE)
+    if not queue.dead:
+        return
+    plans = await MessageWalker.open(client, queue.name)
+    for row in queue.partitions[: plans.partitions]:
+        offsets = range(row.next_offset)
+        pages = plans.walk(
+            row.partition, offsets, tried="dead", keeps=lambda each: each.state == "dead"
+        )
+        async for page in pages:
+            for message in (each.message for each in page.found):
+                # Another worker or the next pass may be able to do it.
+                with suppress(RaftqError, MalformedTask, NewerPlan):
+                    flow = JobId.of(decode(message.body), message)
+                    journal = FlowJournal(client, application, journal_log, flow)
+                    await FlowSuccesses(journal, decode_plan(message.body), targets, results).save()
