@@ -16,6 +16,7 @@ from raftq.embedded.runtime import (
     NodeRuntime,
 )
 from raftq.embedded.thread import ThreadRuntime
+from raftq.embedded.wording import ArgumentWording, FlagWording
 from raftq.env import Clock
 from raftq.env.process import process_id
 from raftq.env.reloading import wait_for_previous_worker
@@ -119,6 +120,7 @@ class Node(Lifecycle[BlockingNode]):
     """
 
     _BLOCKING_METHODS = ("ready", "unavailable_queues", "failed", "leave", "stop")
+    _wording: FlagWording = ArgumentWording()
     _is_starting = False
     _is_stopped = False
     _addresses: BoundAddresses | None = None
@@ -202,7 +204,7 @@ class Node(Lifecycle[BlockingNode]):
             reset_admin_password=reset_admin_password,
             clock=clock,
         )
-        self._local = LoopRuntime(self._options)
+        self._local = LoopRuntime(self._options, self._wording)
         self._runtime: NodeRuntime = self._local
 
     def _note_given(self, *, groups: int, peer_port: int) -> None:

@@ -33,6 +33,7 @@ from raftq.embedded.runtime import (
     LoopRuntime,
     NodeOptions,
 )
+from raftq.embedded.wording import ArgumentWording, in_arguments
 from raftq.env.child_sockets import (
     ChildEndpoint,
     Inherited,
@@ -96,6 +97,7 @@ class ProcessRuntime:
             while not self._stopping.is_done:
                 self._run_once()
         except Exception as error:
+            ArgumentWording().reword(error)  # The child may be of a release that names flags.
             if not self._started.is_done:
                 self._started.set_exception(error)
             elif not is_removal(self._options.name, str(error)):  # The node has logged that.
@@ -174,7 +176,7 @@ class ProcessRuntime:
         try:
             with self._endpoint.connect(STATUS_SECONDS) as probe, probe.makefile("rb") as lines:
                 probe.sendall(b"status\n")
-                return list(json.loads(lines.readline())["not_ready"])
+                return list(map(in_arguments, json.loads(lines.readline())["not_ready"]))
         except TimeoutError:
             return ["the node's process does not respond"]
         except (OSError, ValueError, errors.InvalidArgument):
@@ -264,7 +266,7 @@ class _NodeProcess:
 
     def __init__(self, options: NodeOptions) -> None:
         self._name = options.name
-        self._runtime = LoopRuntime(options)
+        self._runtime = LoopRuntime(options, ArgumentWording())
         self._holders: list[asyncio.StreamWriter] = []
         self._was_held = asyncio.Event()
         self._stopping = asyncio.Event()

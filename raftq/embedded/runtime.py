@@ -30,6 +30,7 @@ from raftq.embedded.readiness import not_ready
 from raftq.embedded.real_environment import environment_of
 from raftq.embedded.seeds import PEER_PORT, parse_seeds
 from raftq.embedded.stop_warning import warn_of_lost_majorities
+from raftq.embedded.wording import FlagWording
 from raftq.env import Clock, Environment, Listener
 from raftq.env.container import memory_limit
 from raftq.env.descriptors import open_file_limit
@@ -133,8 +134,22 @@ class NodeRuntime(Protocol):
 class LoopRuntime:
     """Runs a node on the loop that starts it. The constructor only validates."""
 
-    def __init__(self, options: NodeOptions) -> None:
+    def __init__(self, options: NodeOptions, wording: FlagWording) -> None:
+        self._wording = wording
+        with wording.applied():
+            self._configure(options)
+        self._admin_port: AdminPort | None = None
+        self._admin_listener: Listener | None = None
+        self._node: ServerNode | None = None
+        self._failed: asyncio.Future[BaseException] | None = None
+        self._addresses: BoundAddresses | None = None
+        self._restarting: asyncio.Task[None] | None = None
+        self._unregister: Callable[[], None] = lambda: None
+
+    def _configure(self, options: NodeOptions) -> None:
         _preload(options)
+        _check_addresses(options)
+        self._peer_argument = _peer_argument(options)
         options = _with_seeds(options)
         name, listen, max_feature_level = options.name, options.listen, options.max_feature_level
         advertise, peer_listen = options.advertise, options.peer_listen
@@ -200,15 +215,12 @@ class LoopRuntime:
         )
         admin_listen = options.admin_listen
         self._admin_address = parse_address(admin_listen) if admin_listen is not None else None
-        self._admin_port: AdminPort | None = None
-        self._admin_listener: Listener | None = None
-        self._node: ServerNode | None = None
-        self._failed: asyncio.Future[BaseException] | None = None
-        self._addresses: BoundAddresses | None = None
-        self._restarting: asyncio.Task[None] | None = None
-        self._unregister: Callable[[], None] = lambda: None
 
     async def start(self) -> BoundAddresses:
+        with self._wording.applied():
+            return await self._open()
+
+    async def _open(self) -> BoundAddresses:
         self._failed = asyncio.get_running_loop().create_future()
         config = replace(self._config, open_files=open_file_limit(), given=self.given)
         password, reset = self._options.admin_password, self._options.reset_admin_password
@@ -306,12 +318,7 @@ class LoopRuntime:
         self._node.host.links.pending_limit = small_port_limit(config.open_files) // 2
         try:
             self._node.host.bootstrap_state.check_members(self._expected_members)
-            if config.is_joining:
-                await self._node.join.run(self._node.start, self._send_join)
-            elif config.has_seeds:
-                await self._node.join.run_with_seeds(self._node.start, self._seed_client)
-            else:
-                await self._node.start()
+            await self._start_server()
             if self._tls and (own := self._node.identity.member(config.name)):
                 advertised = self._node.context.advertised_address()
                 self._tls.expect_hosts(client=advertised.host, peer=own.host)
@@ -319,6 +326,21 @@ class LoopRuntime:
             ReadinessLog(self._node).check()
         except BaseException:
             self.kill()
+            raise
+
+    async def _start_server(self) -> None:
+        node = self.server
+        try:
+            if node.config.is_joining:
+                await node.join.run(node.start, self._send_join)
+            elif node.config.has_seeds:
+                await node.join.run_with_seeds(node.start, self._seed_client)
+            else:
+                await node.start()
+        except OSError as error:
+            # The peer port is opened first.
+            argument = "`listen`" if node.peer_address else self._peer_argument
+            self._wording.blame_address(error, argument)
             raise
 
     async def _send_join(self, request: ops.Join, seconds: float) -> ops.Joined:
@@ -368,25 +390,32 @@ class LoopRuntime:
         self._admin_port = admin_port(self.server, self._tls, limit)
         address = self._admin_address
         network = self._tls.secure_admin(environment.network) if self._tls else environment.network
-        self._admin_listener = await network.listen(address.host, address.port, self._admin_port)
+        try:
+            self._admin_listener = await network.listen(*address, self._admin_port)
+        except OSError as error:
+            self._wording.blame_address(error, "`admin_listen`")
+            raise
 
     def _on_failure(self, error: BaseException) -> None:
-        assert self._failed is not None
         self._close_admin_port()
         if self._addresses is not None and self.server.host.guard.is_unused_rival:
             self._restarting = self.server.loop.create_task(self._restart(self._addresses))
-        elif not self._failed.done():
+        else:
+            self._report_failure(error)
+
+    def _report_failure(self, error: BaseException) -> None:
+        assert self._failed is not None
+        self._wording.reword(error)
+        if not self._failed.done():
             self._failed.set_result(error)
 
     async def _restart(self, addresses: BoundAddresses) -> None:
         """Restart as an empty node, after bootstrapping a second cluster by mistake. That has no queues to lose."""
-        assert self._failed is not None
         self._admin_address = parse_address(addresses.admin) if addresses.admin else None
         try:
             await self._start(replace(self.server.config, listen=parse_address(addresses.client)))
         except (RaftqError, OSError) as error:
-            if not self._failed.done():
-                self._failed.set_result(error)
+            self._report_failure(error)
 
     @property
     def server(self) -> ServerNode:
@@ -402,14 +431,15 @@ class LoopRuntime:
         reasons = not_ready(self.server)
         if remedy := self.server.host.bootstrap_state.remedy():
             reasons.append(remedy)
-        return reasons
+        return [self._wording.text(reason) for reason in reasons]
 
     async def ask(self, question: str) -> Any:
         from raftq.embedded.questions import answer  # noqa: PLC0415 - few nodes are asked.
 
         if self.server.stopped:
             raise ConnectionFailed(NOT_RUNNING)
-        return await answer(self.server, question)
+        with self._wording.applied():
+            return await answer(self.server, question)
 
     async def failed(self) -> BaseException:
         assert self._failed is not None, "the node has not been started"
@@ -421,10 +451,11 @@ class LoopRuntime:
             self._restarting.cancel()
         self._close_admin_port()
         if self._node is not None:
-            try:
-                await warn_of_lost_majorities(self._node)
-            finally:
-                await self._node.stop()
+            with self._wording.applied():
+                try:
+                    await warn_of_lost_majorities(self._node)
+                finally:
+                    await self._node.stop()
 
     def kill(self) -> None:
         self._unregister()
@@ -461,6 +492,29 @@ def _preload(options: NodeOptions) -> None:
         import_module("raftq.client.client")
     if options.admin_listen is not None:
         import_module("raftq.embedded.admin")
+
+
+def _check_addresses(options: NodeOptions) -> None:
+    """Raise InvalidArgument with the name of the option that has a malformed address."""
+    given = [
+        ("--listen", options.listen),
+        ("--peer-listen", options.peer_listen or None),
+        ("--admin-listen", options.admin_listen),
+        *(("--cluster", address) for address in (options.members or {}).values()),
+    ]
+    for option, address in given:
+        try:
+            if address is not None:
+                parse_address(address)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"{error}; correct {option}") from None
+
+
+def _peer_argument(options: NodeOptions) -> str:
+    """Return the argument of `Node` that decides where the peer port is bound."""
+    if options.peer_listen is None and options.seeds is not None:
+        return "`listen` (for the host) and its own entry in `seeds` (for the port)"
+    return "`members`" if options.peer_listen is None and options.members else "`peer_listen`"
 
 
 def _check_feature_level(options: NodeOptions) -> None:

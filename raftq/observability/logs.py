@@ -7,8 +7,9 @@ Only `configure` installs a handler, and nothing here changes structlog's global
 import logging
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
 
@@ -16,6 +17,7 @@ from raftq.journal import StandardErrorHandler, prioritize_unhandled
 from raftq.redaction import printable
 
 _NOT_FIELDS = frozenset({"event", "logger", "level", "timestamp", "exception"})
+_rewording: ContextVar[Callable[[str], str] | None] = ContextVar("rewording", default=None)
 
 
 class _LogMessage(dict[str, Any]):
@@ -64,12 +66,32 @@ class Logger:
         if not target.isEnabledFor(level):
             return
         error: BaseException | None = fields.pop("exc_info", None)
+        if reword := _rewording.get():
+            event = reword(event)
+            fields = {key: _reword_field(value, reword) for key, value in fields.items()}
         message = _LogMessage(fields, event=event, logger=target.name, level=method)
         message["timestamp"] = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
         if error is not None:
             message["exception"] = "".join(traceback.format_exception(error)).removesuffix("\n")
         extra = {"_logger": target, "_name": method}
         target.log(level, message, exc_info=error, extra=extra, stacklevel=3)
+
+
+def _reword_field(value: object, reword: Callable[[str], str]) -> object:
+    if isinstance(value, list):
+        return [_reword_field(each, reword) for each in value]
+    # A single word is a name, which a user may have chosen.
+    return reword(value) if isinstance(value, str) and " " in value else value
+
+
+@contextmanager
+def reworded(reword: Callable[[str], str]) -> Iterator[None]:
+    """Pass the sentences of records through `reword`: in this block, and in the tasks and callbacks that it starts."""
+    token = _rewording.set(reword)
+    try:
+        yield
+    finally:
+        _rewording.reset(token)
 
 
 def logger(name: str) -> Logger:

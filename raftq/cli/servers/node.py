@@ -22,8 +22,9 @@ from raftq.cli.framework.passwords import read_password
 from raftq.cli.servers.node_settings import LOG_LEVELS, PROCESSES_MAX, NodeSettings, load_settings
 from raftq.client.transport.url import default_admin_password
 from raftq.embedded.address import parse_address
-from raftq.embedded.node import Node  # Not from the package, which would load the client too.
+from raftq.embedded.node import Node as EmbeddedNode  # The package would load the client too.
 from raftq.embedded.runtime import SHUTDOWN_SECONDS
+from raftq.embedded.wording import FlagWording
 from raftq.env import loop, tls
 from raftq.env.freezes import HEARTBEAT_SECONDS
 from raftq.env.service_manager import ServiceManager, repeat_on_loop
@@ -39,6 +40,12 @@ from raftq.observability import logs
 from raftq.text.parsing import parse_duration
 
 _EXIT_STATUS_MAX: Final = 255
+
+
+class Node(EmbeddedNode):
+    """The node of this command, whose errors and logs name flags."""
+
+    _wording = FlagWording()
 
 
 def _option(kind: Any, text: str, *flags: str, **settings: Any) -> Callable[[str], Any]:

@@ -1,0 +1,133 @@
+"""Rewords what a node says for the program that embeds it: arguments of `Node` replace the flags of `raftq node`.
+
+The server writes each sentence once, with flags. Some come from peers of other releases or are stored in logs,
+so they are reworded where they leave the node. A quoted command keeps its own flags.
+"""
+
+import errno
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from raftq.errors import RaftqError
+from raftq.observability.logs import reworded
+
+_SAME_NAME: Final = (
+    *("name", "data", "listen", "advertise", "admin_listen", "peer_listen", "peer_advertise"),
+    *("join", "seeds", "replication_factor", "groups", "max_feature_level"),
+    *("election_timeout", "heartbeat_interval", "reset_admin_password"),
+    *("metrics_max_queues", "audit_retention_bytes", "erase_within", "buffer_memory"),
+    *("tls_cert", "tls_key", "tls_ca", "tls_mode", "peer_tls_cert", "peer_tls_key", "peer_tls_ca"),
+)
+ARGUMENTS: Final = {
+    **{f"--{name.replace('_', '-')}": name for name in _SAME_NAME},
+    "--cluster": "members",
+    "--rack": 'labels["rack"]',
+    "--admin-password-file": "admin_password",
+    "RAFTQ_ADMIN_PASSWORD": "admin_password",
+}
+"""The argument of `Node` that does what each flag or variable does."""
+
+_PHRASES: Final = {
+    "--admin-password-file or RAFTQ_ADMIN_PASSWORD": "`admin_password`",
+    "RAFTQ_ADMIN_PASSWORD or --admin-password-file": "`admin_password`",
+    "tls_ca, --tls-ca or RAFTQ_TLS_CA": "`tls_ca`",
+    "an empty --data": "an empty `data` directory",
+    "see `raftq tls init --help`": "set `tls_cert`, `tls_key` and `tls_ca` from `raftq tls init`",
+    " --help`": "`",
+    "stop that process, or choose another data directory": (
+        "stop that process, choose another `data` directory, or pass `shared=True` in every process"
+    ),
+}
+"""Where a program has another remedy than an operator, or the mere name of an argument would read badly."""
+
+_CONFIGURE: Final = re.compile(r"run: raftq cluster configure (--[a-z-]+) (\d+)")
+_COMMAND: Final = r"`raftq [^`]*`|: raftq .*?(?=[.;] |$)"
+_FLAG: Final = (
+    rf"""(?<![\w/'"=.-])(?P<flag>{"|".join(ARGUMENTS)})(?![\w/-])"""
+    r"(?: (?P<number>\d+)(?![\w.:])| (?P<address>\S+:\d+))?"
+)
+_COMMAND_OR_FLAG: Final = re.compile(f"{_COMMAND}|{_FLAG}")
+
+_DISK_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS)
+_ADDRESS_ERRORS: Final = (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES, None)
+"""From Python 3.12, asyncio gives no `errno` for an address of another machine."""
+
+
+def in_arguments(text: str) -> str:
+    """Return the text with arguments of `Node` in place of flags."""
+    for phrase, replacement in _PHRASES.items():
+        text = text.replace(phrase, replacement)
+    text = _CONFIGURE.sub(_configure_call, text)
+    return _COMMAND_OR_FLAG.sub(_argument, text)
+
+
+def _configure_call(found: re.Match[str]) -> str:
+    flag, value = found.groups()
+    return f"call `client.cluster.configure({flag.removeprefix('--').replace('-', '_')}={value})`"
+
+
+def _argument(found: re.Match[str]) -> str:
+    if found["flag"] is None:
+        return found[0]
+    argument = ARGUMENTS[found["flag"]]
+    if found["address"]:
+        return f'`{argument}="{found["address"]}"`'
+    return f"`{argument}={found['number']}`" if found["number"] else f"`{argument}`"
+
+
+class FlagWording:
+    """Leaves a node's sentences as they are, for `raftq node`."""
+
+    def text(self, text: str) -> str:
+        return text
+
+    def reword(self, error: BaseException) -> None:
+        """Change the error's message in place, so that it keeps its type and attributes."""
+
+    def blame_address(self, error: OSError, argument: str) -> None:
+        """If a port could not be opened, add which argument has its address."""
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Reword the error that leaves the block, and the logs of the block and of all that it starts."""
+        with reworded(self.text):
+            try:
+                yield
+            except Exception as error:
+                self.reword(error)
+                raise
+
+
+class ArgumentWording(FlagWording):
+    """Names the arguments of `Node`."""
+
+    def text(self, text: str) -> str:
+        return in_arguments(text)
+
+    def reword(self, error: BaseException) -> None:
+        if isinstance(error, RaftqError):
+            error.args = (in_arguments(str(error)),)
+        elif isinstance(error, OSError) and _is_of_disk(error):
+            _add_remedy(error, "`data` must be a writable directory on a working disk with space")
+
+    def blame_address(self, error: OSError, argument: str) -> None:
+        is_of_lookup = (error.errno or 0) < 0
+        is_of_address = is_of_lookup or error.errno in _ADDRESS_ERRORS
+        if is_of_address and not isinstance(error, RaftqError) and not _is_of_disk(error):
+            _add_remedy(error, f"give {argument} a free address of this machine")
+
+
+def _is_of_disk(error: OSError) -> bool:
+    return error.filename is not None or error.errno in _DISK_ERRORS
+
+
+def _add_remedy(error: OSError, remedy: str) -> None:
+    if remedy in str(error):
+        return  # The error has passed here before, perhaps in the node's own process.
+    if error.errno is None:
+        error.args = (f"{error} ({remedy})",)
+    else:
+        error.strerror = f"{error.strerror} ({remedy})"
+        error.args = (error.errno, error.strerror)
