@@ -88,6 +88,8 @@ nav:
       - Erase a customer's data: guide/erasure.md
   - Integrate:
       - Embed a node: guide/embedding.md
+      - Run a service in several replicas: guide/embedding-replicas.md
+      - Stop or remove an embedded node: guide/embedding-leave.md
       - Deploy and roll back a service: guide/embedding-upgrades.md
       - Run work in only one replica: guide/leader-only-work.md
       - Keep replicated state in memory: guide/replicated-state.md

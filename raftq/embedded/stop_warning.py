@@ -36,7 +36,7 @@ async def warn_of_lost_majorities(node: Node) -> None:
         queues = sorted(each.name for each in machine.queues() if not lost.isdisjoint(each.groups))
         _log.warning(
             "this stop leaves groups without a majority until nodes return; "
-            "a node that will not return must call leave() instead",
+            "remove a node that will not return, with leave() or `raftq cluster remove`",
             node=name,
             groups=sorted(lost),
             queues=queues[:_LOGGED_QUEUES],

@@ -6,6 +6,7 @@ with a new cluster in place of that of `raftq dev`.
 """
 
 import ast
+import asyncio
 import re
 import subprocess
 import sys
@@ -15,12 +16,18 @@ from typing import NamedTuple
 
 import pytest
 
+from raftq.embedded.address import format_address, free_addresses
+from raftq.env.entropy import RealEntropy
+from raftq.env.network import RealNetwork
+
 ROOT = Path(__file__).resolve().parents[2]
 FENCE = re.compile(
     r"^(?P<indent> *)```python\b[^\n]*\n(?P<code>.*?)^(?P=indent)```", re.MULTILINE | re.DOTALL
 )
 RUNS = "# runs"
 DEV_URL = "raftq://127.0.0.1:7400"
+SEED_ADDRESSES = ("127.0.0.1:7400", "127.0.0.1:7500")
+"""A node with `seeds` needs fixed ports, which the test replaces with free ones."""
 
 
 class Snippet(NamedTuple):
@@ -90,6 +97,10 @@ def test_a_snippet_that_says_so_runs(snippet, tmp_path, request):
     code = snippet.code
     if DEV_URL in code:
         code = code.replace(DEV_URL, request.getfixturevalue("raftq_cluster").url)
+    if "seeds=" in code:
+        free = asyncio.run(free_addresses(RealNetwork(), RealEntropy(), len(SEED_ADDRESSES)))
+        for fixed, address in zip(SEED_ADDRESSES, free, strict=True):
+            code = code.replace(fixed, format_address(address))
     done = run(code, tmp_path)
     assert done.returncode == 0, f"{snippet.name}\n{done.stdout}{done.stderr}"
 
