@@ -6,10 +6,11 @@ nodes remain, so nodes that leave at the same time cannot all count on each othe
 
 import asyncio
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NoReturn
 
 from raftq.embedded.runtime import NodeRuntime
 from raftq.errors import (
+    ClusterMismatch,
     ConnectionFailed,
     InvalidArgument,
     Outcome,
@@ -17,7 +18,7 @@ from raftq.errors import (
     Timeout,
 )
 from raftq.server import is_removal
-from raftq.task_groups import cancel_all, start_task
+from raftq.task_groups import together
 
 REFUSAL_SECONDS: Final = 5.0
 """How long a refusal that may pass is retried: enough for an election, or for links to come up."""
@@ -63,23 +64,24 @@ class NodeDeparture:
         )
 
     async def _until_removed(self) -> None:
-        ended, removing = start_task(self._runtime.failed()), start_task(self._remove())
         try:
-            await asyncio.wait([ended, removing], return_when=asyncio.FIRST_COMPLETED)
-            failure = ended.result() if ended.done() else removing.result()
-        finally:
-            await cancel_all([ended, removing])
-        if not is_removal(self._name, str(failure)):
-            raise failure
+            await together([self._raise_end(), self._remove()])
+        except ClusterMismatch as error:
+            if not is_removal(self._name, str(error)):
+                raise
 
-    async def _remove(self) -> RaftqError:
-        """Request the removal and follow it. Returns only the error with which that has to end."""
+    async def _raise_end(self) -> NoReturn:
+        """Raise what stops the node, which its removal does too."""
+        raise await self._runtime.failed()
+
+    async def _remove(self) -> NoReturn:
+        """Request the removal, and follow it until this is cancelled. Raises: RaftqError."""
         loop = asyncio.get_running_loop()
         refuse_at = loop.time() + REFUSAL_SECONDS
         while True:
             await asyncio.sleep(_POLL_SECONDS)
             if self._is_stopped():
-                return ConnectionFailed(
+                raise ConnectionFailed(
                     f"node {self._name!r} was stopped before it had left; start it again and "
                     "call leave()",
                     outcome=self._outcome,
@@ -90,7 +92,7 @@ class NodeDeparture:
                 may_pass = error.retriable and loop.time() < refuse_at
                 if isinstance(error, InvalidArgument) or not (may_pass or self._may_be_requested):
                     message = f"node {self._name!r} cannot leave: {error}"
-                    return type(error)(message, outcome="not_applied")
+                    raise type(error)(message, outcome="not_applied") from None
                 self._obstacle = str(error)
 
     async def _step(self) -> None:

@@ -64,7 +64,7 @@ _QUESTIONS: Final[dict[str, Callable[[Node], Awaitable[Any]]]] = {
 
 
 async def answer(node: Node, question: str) -> Any:
-    """Raises: RaftqError."""
+    """Return the answer of `node` to the question of this name. Raises: RaftqError."""
     if question not in _QUESTIONS:
         raise UnsupportedVersion(f"the node's release does not know {question!r}")
     try:

@@ -120,9 +120,12 @@ class ThreadRuntime:
         self._check_not_forked()
         answer: Promise[Any] = Promise()
 
+        def finish(task: asyncio.Task[Any]) -> None:
+            if not task.cancelled():
+                answer.resolve(task.result)
+
         def begin() -> None:
-            task = self._loop.create_task(self._inner.ask(question))
-            task.add_done_callback(lambda _: task.cancelled() or answer.resolve(task.result))
+            self._loop.create_task(self._inner.ask(question)).add_done_callback(finish)
 
         self._call_soon(begin)
         assert self._thread is not None
