@@ -225,6 +225,12 @@ FOREIGN_HEADER: Final = _declare(ReservedName(
             "Sending it back again only removes it.",
     is_copied=False,
 ))
+FIRST_JOB_HEADER: Final = _declare(ReservedName(
+    "header", "raftq-first-job", owner="calls.returns",
+    meaning="This job was sent back from a dead-letter queue. The queue, partition, offset and timestamp "
+            "with which it was first enqueued lead to its progress.",
+    is_copied=True,
+))
 SCHEDULE_HEADER: Final = _declare(ReservedName(
     "header", "raftq-schedule", owner="worker.recurring",
     meaning="The name of the schedule that sent this message.",

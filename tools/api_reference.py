@@ -25,7 +25,16 @@ SECTIONS = {
     "Tasks": [
         *(
             f"raftq.jobs.{name}"
-            for name in ("Jobs", "Task", "AsyncTask", "Job", "Retry", "Aborted", "current")
+            for name in (
+                "Jobs",
+                "Task",
+                "AsyncTask",
+                "Job",
+                "Retry",
+                "Aborted",
+                "Superseded",
+                "current",
+            )
         ),
         *(
             f"raftq.jobs.{name}"

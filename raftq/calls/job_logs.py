@@ -71,6 +71,11 @@ class JobRecord(msgspec.Struct, frozen=True, kw_only=True):
     has_ended: bool = False
     """Whether the job has ended. Its record then needs no renewal, which saves a request to its queue."""
 
+    @property
+    def live_job(self) -> JobRef:
+        """The job for whose sake the record is renewed."""
+        return self.job
+
 
 Record = TypeVar("Record", bound=JobRecord)
 

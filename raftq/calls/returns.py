@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from raftq.calls.format import level_of
+from raftq.calls.progress import first_job_header
 from raftq.calls.reading import call_in
 from raftq.calls.return_capacity import ReturnCapacity
 from raftq.client.api import QueueClient
@@ -121,6 +122,7 @@ class DeadLetterReturner:
         for letter, copy in copies.items():
             if shown_id := await self.shown_id(letter):
                 copy.headers[SHOWN_DEDUP_ID] = shown_id
+            copy.headers.update(first_job_header(letter))
         stored: dict[BaseMessage, Receipt] = {}
         part: list[BaseMessage] = []
         capacity = await self._capacity()

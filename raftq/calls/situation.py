@@ -24,7 +24,7 @@ from raftq.calls.log_names import FAILURES_LOG, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.calls.member_errors import MemberErrors
 from raftq.calls.notes import error_type, read_failure
 from raftq.calls.ownership import by_name, owner_of
-from raftq.calls.progress import Progress, progress_log
+from raftq.calls.progress import Progress, first_job, progress_log, read_progress
 from raftq.calls.seen import WAITING, SeenJob
 from raftq.client.client import AsyncClient
 from raftq.errors import AccessDenied, RaftqError
@@ -135,10 +135,12 @@ async def read_activity(
         try:
             if aborts.name not in denied and job.state in ABORTABLE:
                 situation.is_abort_pending = await aborts.record_of(reference) is not None
-            if reports.name not in denied and (record := await reports.record_of(reference)):
+            first = first_job(job.held.message)
+            if reports.name not in denied and (
+                progress := await read_progress(reports, reference, first)
+            ):
                 # A list shows no cursors, and together they could be large.
-                cursor = record.cursor if len(jobs) == 1 else None
-                situation.progress = replace(record.progress, cursor=cursor)
+                situation.progress = progress if len(jobs) == 1 else replace(progress, cursor=None)
         except RaftqError as error:
             situation.problems.append(f"progress and aborts cannot be read: {error}")
         return situation

@@ -66,10 +66,14 @@ class DeliveryState:
 
     def loss(self, offset: int) -> str:
         """Return why the message is lost, or "". Only the application may ask (rule 2)."""
+        if self.owner.now() >= self.deadline_us:
+            self.lose(offset, self.owner.end_reason or UNCONFIRMED)
+        return self.certain_loss(offset)
+
+    def certain_loss(self, offset: int) -> str:
+        """Like `loss`, but a missed deadline does not count: after an outage, the delivery may still last."""
         if self.owner.end_reason:
             self.lose(offset, self.owner.end_reason)
-        elif self.owner.now() >= self.deadline_us:
-            self.lose(offset, UNCONFIRMED)
         return self.losses.get(offset, "")
 
     def lose(self, offset: int, reason: str) -> None:

@@ -39,7 +39,7 @@ from raftq.jobs.flows.flow import Flow
 from raftq.jobs.job import Job
 from raftq.jobs.task import AsyncTask, Task
 from raftq.jobs.testing import Recorded, RecordedCall
-from raftq.worker.control import Aborted
+from raftq.worker.control import Aborted, Superseded
 
 __all__ = [
     "Aborted",
@@ -59,6 +59,7 @@ __all__ = [
     "Recorded",
     "RecordedCall",
     "Retry",
+    "Superseded",
     "Task",
     "Timeout",
     "current",

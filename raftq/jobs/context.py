@@ -65,9 +65,10 @@ class Context:
 
         Raises:
             Aborted: The job is aborted. An async task is cancelled instead.
+            Superseded: This attempt has lost the job, as after its worker was frozen. That is no failure.
             InvalidArgument: A number is negative, or JSON would change the cursor.
         """
-        self._reporter.report(done, of, cursor)
+        self._reporter.report(done, of, cursor, self.message)
 
     @property
     def progress(self) -> Progress | None:

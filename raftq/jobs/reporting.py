@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from raftq.calls.progress import Progress
 from raftq.calls.value_limits import NestedTooDeeply, check_values
+from raftq.client.message import BaseMessage
 from raftq.errors import InvalidArgument, MessageTooLarge
 from raftq.limits import KIB
 from raftq.worker.control import JobControl, Report
@@ -46,10 +47,14 @@ class ProgressReporter:
         self._is_known = False
         self._process = os.getpid()
 
-    def report(self, done: float, of: float | None, cursor: Any) -> None:
+    def report(
+        self, done: float, of: float | None, cursor: Any, message: BaseMessage | None = None
+    ) -> None:
         total = None if of is None else _amount(of, "of")
         self._control.post((_amount(done, "done"), total, _checked_cursor(cursor)))
         self._control.raise_if_aborted()
+        if message is not None:
+            self._control.raise_if_lost(message)
 
     def previous(self) -> Progress | None:
         if not self._is_known and (listener := self._control.listener) is not None:

@@ -14,7 +14,7 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from multiprocessing import spawn
@@ -23,14 +23,15 @@ from typing import Any, Final, Unpack
 from raftq.client import tracing
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.message import BlockingMessage, BridgedSettler
-from raftq.client.consuming.confirmations import SettleAttempt
+from raftq.client.consuming.confirmations import SettleAttempt, record_losses
+from raftq.client.losses import ENDED
 from raftq.client.message import BaseMessage, BatchSource, Message, NackOptions, Settler
 from raftq.env.process import never_finalize, resident_bytes
 from raftq.env.service_output import buffer_output, drain_output, dropped_lines
 from raftq.env.signals import survive_hangup
 from raftq.env.stdio import prepare_streams
 from raftq.env.threads import RealThread
-from raftq.errors import RaftqError
+from raftq.errors import RaftqError, StaleReceipt
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage, on_cluster
 from raftq.ids import Offset
 from raftq.text.parsing import Duration
@@ -51,6 +52,7 @@ from raftq.worker.worker import refusing_workers
 
 _FLUSH_SECONDS: Final = 0.3
 _REPORT_SECONDS: Final = 1.0
+_POLL_SECONDS: Final = 1.0
 _LISTING_SECONDS: Final = 0.02
 """Jobs whose limits expire within this time share one listing of the subprocesses, which is slow."""
 _CLEAN_UP_SECONDS: Final = 10.0
@@ -164,6 +166,7 @@ class _HandlerServer:
         self._relays_control = setup.relays_control
         """Whether jobs' aborts and progress are relayed from and to the worker."""
         self._relays_losses = setup.relays_losses
+        self._polls_losses = setup.relays_control and not setup.relays_losses
         self._statuses = StatusReceiver()
         self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
@@ -213,8 +216,27 @@ class _HandlerServer:
         if self._relays_losses:
             self._worker.send(channel.TracksLosses())
         self._worker.send(channel.HandlerLoaded())
+        if self._polls_losses:
+            self._spawn(self._poll_losses())
         await self.requests.ended.wait()
         kill_session(os.getpid())  # The worker is gone.
+
+    async def _poll_losses(self) -> None:
+        """Find the lost jobs among those that report, under a worker from before an upgrade, which tells of none."""
+        while True:
+            await asyncio.sleep(_POLL_SECONDS)
+            for number, control in list(self._controls.items()):
+                if control.latest is not None and (message := self._running.get(number)):
+                    try:  # An extension never shortens a deadline, so this one only asks.
+                        await self._remote.settle_extend([message], _POLL_SECONDS / 1_000)
+                    except RaftqError as error:
+                        if isinstance(error, StaleReceipt):
+                            record_losses([message], ENDED)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     def report_dropped_lines(self, reported: int = 0) -> None:
         """Send the count of dropped output lines to the worker for its metrics, now and at intervals."""
@@ -240,9 +262,7 @@ class _HandlerServer:
                 if is_forced:
                     control.force()
             case channel.Overdue(number) if message := self._running.get(number):
-                task = asyncio.create_task(self._time_out(number, message))
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
+                self._spawn(self._time_out(number, message))
             # Another process has died with this message, so this one reports its trace span.
             case channel.Lost(copy, started_ns, error_type, reason) if tracing.is_enabled:
                 tracing.process_lost(self._message(-1, copy), started_ns, error_type, reason)
@@ -257,8 +277,9 @@ class _HandlerServer:
 
     def _accept(self, request: channel.RunHandler) -> DispatchedJob:
         message = self._running[request.job] = self._message(request.job, request.message)
-        if request.status is not None:
-            message.source.state = self._statuses.begin(request.status, message.offset)
+        if request.status is not None or self._polls_losses:
+            status = request.status or channel.DeliveryStatus(request.job, sys.maxsize, "")
+            message.source.state = self._statuses.begin(status, message.offset)
         job = DispatchedJob(message, None, _is_unsettled, options=JobOptions(request.name))
         if self._relays_control:
             control = RelayedControl(request.job, self._worker.send, self._loop)
@@ -277,7 +298,7 @@ class _HandlerServer:
             control.close()
         if job.location:
             self._worker.send(channel.FailedAt(number, job.location))
-        if lost := self._statuses.end(number):
+        if (lost := self._statuses.end(number)) and self._relays_losses:
             self._worker.send(lost)
         report = job.report
         message = self._running.pop(number)

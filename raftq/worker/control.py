@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
+from raftq.client.message import BaseMessage
 from raftq.env.threads import Promise
 
 Result = TypeVar("Result")
@@ -22,6 +23,13 @@ class Aborted(BaseException):
 
     def __str__(self) -> str:
         return super().__str__() or "the job was aborted"
+
+
+class Superseded(BaseException):
+    """Raised by `report` in an attempt that has lost its job, which another attempt may already be running.
+
+    Like `Aborted`, it passes `except Exception`. It counts no failure.
+    """
 
 
 class ProgressListener(Protocol):
@@ -46,6 +54,8 @@ class JobControl:
     is_aborted = False
     is_interrupted = False
     """The task has been told of the abort. It is not interrupted again while it cleans up."""
+    loss = ""
+    """Why the attempt has lost its job, once the task has been told so."""
     _task: asyncio.Task[Any] | None = None
 
     # --- For the worker ----------------------------------------------------------------------
@@ -82,12 +92,17 @@ class JobControl:
         self.is_interrupted |= asyncio.current_task(loop) is self._task
         raise asyncio.CancelledError
 
+    def raise_if_lost(self, message: BaseMessage) -> None:
+        state = message.source.state
+        if state is not None and (loss := state.certain_loss(message.offset)):
+            self.loss = loss
+            raise Superseded(loss)
+
     def call(self, function: Callable[[], Result]) -> Result:
-        """Call a plain task. One that swallows `Aborted` has not done its work, and must not succeed."""
+        """Call a plain task."""
         self.raise_if_aborted()
         result = function()
-        if self.is_interrupted:
-            raise Aborted
+        self._raise_if_swallowed()
         return result
 
     async def wait_for(self, work: Awaitable[Result]) -> Result:
@@ -106,9 +121,15 @@ class JobControl:
             self._task = None
             if self.is_interrupted:
                 task.uncancel()
+        self._raise_if_swallowed()
+        return result
+
+    def _raise_if_swallowed(self) -> None:
+        """Fail a task that has returned after it was told to stop. It has seldom done all its work."""
         if self.is_interrupted:
             raise Aborted
-        return result
+        if self.loss:
+            raise Superseded(self.loss)
 
     def _cancel(self) -> None:
         if self._task is not None and not self.is_interrupted:

@@ -58,8 +58,8 @@ _OPTIONS_SECONDS: Final = 2.0
 
 _NAME_LENGTH_MAX: Final = 200
 
-_STORING_MAX: Final = 256
-"""How many jobs may wait for their results to be stored without taking a slot. A crash repeats them."""
+_SETTLING_MAX: Final = 256
+"""How many finished jobs may wait for their last writes without taking a slot. A crash repeats them."""
 
 _DYING_SECONDS: Final = 1.0
 """After this time in `job_dying`, a job frees its slot."""
@@ -261,7 +261,7 @@ class JobDispatcher:
             self._now,
             isolates=not runner.is_isolated,
             fetches_ahead=policy.fetches_ahead,
-            admits=self._isolation.admits if self._isolation else lambda _: True,
+            admits=self._isolation.admits if self._isolation else self._admits,
             runs_alone=partial(runs_alone, policy.supervised),
             on_isolation=self._log_isolation,
         )
@@ -270,10 +270,10 @@ class JobDispatcher:
             consumer.join(self._scheduler, self._schedule, self._defers_nack)
         self._is_due = False
         self._running: set[asyncio.Task[None]] = set()
-        self._storing: set[DispatchedJob] = set()
-        """The running jobs that have freed their slots, and only wait for `job_ended`."""
-        self._dying: set[DispatchedJob] = set()
-        """The jobs that have freed their slots to wait for `job_dying`. They still block their keys."""
+        self._settling: set[DispatchedJob] = set()
+        """The jobs that have freed their slots, and wait for a write before they are settled."""
+        self._last_chances: set[DispatchedJob] = set()
+        """The running suspects that one more crash would dead-letter."""
         self._in_handler: dict[BaseMessage, DispatchedJob] = {}
         """The supervised jobs that have not ended. A nack of one is the application's own."""
         self._monitoring: AbortsAndProgress | None = None
@@ -394,7 +394,7 @@ class JobDispatcher:
 
     def _free(self) -> int:
         deferred = self._isolation.deferred if self._isolation else 0
-        taken = len(self._running) - len(self._storing) - len(self._dying) - deferred
+        taken = len(self._running) - len(self._settling) - deferred
         return min(self._policy.slots - taken, self._runner.free)
 
     def _schedule_soon(self) -> None:
@@ -417,6 +417,10 @@ class JobDispatcher:
         except Exception as error:
             self._fail(error)
 
+    def _admits(self, message: BaseMessage) -> bool:
+        """Keep a likely poison message away from a suspect's last attempt, however long that runs."""
+        return not (self._last_chances and runs_alone(self._policy.supervised, message))
+
     def _log_isolation(self, suspect: BaseMessage) -> None:
         if self._policy.slots > 1:
             handler = self._policy.supervised
@@ -431,28 +435,16 @@ class JobDispatcher:
         job = DispatchedJob(message, time_limit, consumer.is_unsettled, confirm, options)
         if self._policy.supervised is not None:
             self._supervise(consumer, job)
-        outcome: asyncio.Future[Outcome] | None = None
-        if job.control.is_aborted:
-            job.confirm = None
-            job.time_limit = None
-            outcome = self._loop.create_future()
-            outcome.set_result(NOT_STARTED)
-        elif options.is_lost:  # Its worker died during its last attempt, so it fails without a run.
-            job.confirm = None
-            job.time_limit = None
-            outcome = self._loop.create_future()
-            loss = ProcessDied(WORKER_DIED)
-            outcome.set_result(KilledOutcome.by(loss))
-            failures.log_loss(job.label, loss)
-        elif (
-            options.expires
-            and own_expiry(message, options, consumer.info.config) <= ambient.wall_seconds()
+        if confirm and (
+            options.is_last_attempt or is_last_attempt(message, _queue_limit(consumer))
         ):
+            self._last_chances.add(job)
+        outcome: asyncio.Future[Outcome] | None = None
+        if (without_run := _outcome_without_run(consumer, job)) is not None:
             job.confirm = None
             job.time_limit = None
-            job.report.retry_delay = 1 / SECOND_US  # The queue's timers run before it can return.
             outcome = self._loop.create_future()
-            outcome.set_result(NOT_STARTED)
+            outcome.set_result(without_run)
         elif self._runner.is_isolated or not confirm:
             outcome = self._runner.start(job)
         self._running.add(self._loop.create_task(self._handle(consumer, job, outcome)))
@@ -487,11 +479,9 @@ class JobDispatcher:
             self._in_handler.pop(message, None)
             if self._monitoring is not None and not self._finished.is_set():
                 self._monitoring.forget(message)  # An abandoned job has yet to store its progress.
-            self._dying.discard(job)
-            if job in self._storing:
-                self._storing.remove(job)
-            else:
-                self._scheduler.ended(message)
+            self._settling.discard(job)
+            self._last_chances.discard(job)
+            self._scheduler.ended(message)
             self._running -= {asyncio.current_task(self._loop)}
             self._schedule_soon()
             if self._is_stopping and not self._running:
@@ -566,14 +556,17 @@ class JobDispatcher:
         if (handler := self._policy.supervised) is not None:
             del self._in_handler[job.message]
             if self._monitoring is not None and job.control.latest is not None:
+                if not is_stuck:
+                    self._free_slot(job)
                 has_succeeded = reason is None and job.own_nack is None
                 await self._monitoring.store_progress(job.message, has_succeeded=has_succeeded)
             has_failed = reason not in {None, NOT_STARTED} and not job.control.is_aborted
             dead_reason = _dead_reason(consumer, job, report) if has_failed else ""
             ending = JobEnding(reason, dead_reason, report.details, loss, job.location)
             if (work := handler.job_ended(job.message, ending)) is not None:
-                if reason is None:
-                    self._free_slot_early(job)
+                # A suspect's start is committed, so a crash of the next job would count against it.
+                if reason is None and not job.message.source.suspicion:
+                    self._free_slot(job)
                 problem = await self._store(consumer, job, work)
                 reason = problem or reason
         if job.control.is_aborted and (reason is not None or job.own_nack is not None):
@@ -628,13 +621,10 @@ class JobDispatcher:
         work = job.supervised.job_dying(job.message)
         if work is None:
             return
-        may_free_slot = not is_stuck and job not in self._storing
 
         def free_slot() -> None:
-            if may_free_slot and len(self._dying) < _STORING_MAX:
-                self._dying.add(job)
+            if not is_stuck and self._free_slot(job):
                 self._scheduler.overdue(job.message)
-                self._schedule_soon()
 
         timer = self._loop.call_later(_DYING_SECONDS, free_slot)
         try:
@@ -663,18 +653,17 @@ class JobDispatcher:
             jobs.storing -= 1
         return None
 
-    def _free_slot_early(self, job: DispatchedJob) -> None:
-        """Let the next job start, so that several results share a write.
+    def _free_slot(self, job: DispatchedJob) -> bool:
+        """Let another job start while this one waits for a write, and return whether its slot is free.
 
-        A job with a key keeps its slot. Its successor could otherwise be acknowledged first, and a
-        crash would then repeat the two out of order. A suspect keeps it, because it may run alone.
+        It keeps its key. Its successor could otherwise be acknowledged first, and a crash would then repeat
+        the two out of order.
         """
-        message = job.message
-        keeps_slot = message.key is not None or message.source.suspicion > 0
-        if not keeps_slot and len(self._storing) < _STORING_MAX:
-            self._storing.add(job)
-            self._scheduler.ended(message)
+        if len(self._settling) < _SETTLING_MAX:
+            self._settling.add(job)
+            self._scheduler.slot_freed(job.message)
             self._schedule_soon()
+        return job in self._settling
 
     async def _settle(
         self,
@@ -737,6 +726,22 @@ class JobDispatcher:
         else:
             return 0.0
         return backoff.pause(job.message.failures) * policy.uniform(0.5, 1)
+
+
+def _outcome_without_run(consumer: PolledConsumer, job: DispatchedJob) -> Outcome:
+    """Return the outcome of a job that must not run, or None if it may."""
+    options = job.options
+    if job.control.is_aborted:
+        return NOT_STARTED
+    if options.is_lost:  # Its worker died during its last attempt.
+        loss = ProcessDied(WORKER_DIED)
+        failures.log_loss(job.label, loss)
+        return KilledOutcome.by(loss)
+    config = consumer.info.config
+    if options.expires and own_expiry(job.message, options, config) <= ambient.wall_seconds():
+        job.report.retry_delay = 1 / SECOND_US  # The queue's timers run before it can return.
+        return NOT_STARTED
+    return None
 
 
 def _predict_expiry(

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from raftq.client.consuming.scheduler import ISOLATION_SECONDS
 from raftq.client.message import BaseMessage
 from raftq.worker.logs import FIELDS, escape, log
 
@@ -139,6 +140,17 @@ def log_late_failure(label: JobLabel, error: str) -> None:
     )
 
 
+def log_superseded(label: JobLabel, loss: str, error: BaseException | None) -> None:
+    """Log that an attempt has stopped for its successor, with the error of its cleanup if that has failed."""
+    log.warning(
+        "%s has stopped, because this worker has lost the job: %s",
+        str(label),
+        loss,
+        exc_info=error if isinstance(error, Exception) else None,
+        extra=label.extra(),
+    )
+
+
 def log_return(label: JobLabel) -> None:
     """Log that a job starts again after a worker crashed with it. After another crash it is too late to log."""
     log.warning(
@@ -152,8 +164,9 @@ def log_isolation(label: JobLabel) -> None:
     """Log why a worker leaves its slots free. Beside a long job, it would otherwise seem to hang."""
     log.warning(
         "%s must run alone, because it may have crashed a worker. Nothing else starts here until it "
-        "and the running handlers have ended; with --processes, other jobs would go on",
+        "and the running handlers have ended, or one of them has run for %g s",
         label.job_id or repr(label.message),
+        ISOLATION_SECONDS,
         extra=label.extra(),
     )
 

@@ -25,7 +25,7 @@ from raftq.text.parsing import Duration
 from raftq.worker.async_steps import AsyncSteps
 from raftq.worker.control import is_abort
 from raftq.worker.dispatch import NOT_STARTED, DispatchedJob, Outcome
-from raftq.worker.failures import log_error
+from raftq.worker.failures import log_error, log_superseded
 from raftq.worker.hooks import Hooks, Lifespan
 from raftq.worker.jobs import Postponed, allows_async_middleware, around_job, as_supervised
 from raftq.worker.loading import Handler, is_async
@@ -305,6 +305,7 @@ class HandlerRunner:
     def _requeue(self, job: DispatchedJob, postponed: Postponed) -> Outcome:
         try:
             if postponed.requeue is not None:
+                assert isinstance(job.message, BlockingMessage)
                 job.message.nack(**postponed.requeue)
         except Exception as error:
             return self._outcome(job, error)
@@ -343,15 +344,18 @@ class HandlerRunner:
 
     def _outcome(self, job: DispatchedJob, error: BaseException | None) -> Outcome:
         self._end_fork(None, error, None)
+        job.supervised = self._supervised  # A handler process has no dispatcher to set it.
+        if error is not None and is_abort(error, job.control):
+            return ABORTED
+        if job.control.loss:  # A result or a failure would be taken for that of its successor.
+            log_superseded(job.label, job.control.loss, error)
+            return NOT_STARTED
         if error is None:
             return None
-        if is_abort(error, job.control):
-            return ABORTED
         if isinstance(error, Postponed):
             return NOT_STARTED
         if isinstance(error, asyncio.CancelledError) and self._is_closed:
             return NOT_STARTED  # It was abandoned, which the dispatcher has logged.
-        job.supervised = self._supervised  # A handler process has no dispatcher to set it.
         if self._supervised is not None:
             job.location = location_of(error, job.name)
         if job.report.retry_delay is None:

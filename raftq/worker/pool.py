@@ -14,6 +14,8 @@ The worker keeps each message until its handler has ended, so a dead process los
 7. A process that has subprocesses after a soft or hard time limit is replaced, which ends them.
 8. An aborted job is asked to stop, then interrupted, and at last killed with its process. That
    process's other jobs first get as long to finish as at a shutdown. Rule 7 applies too.
+9. A process whose other slots have been idle for `ISOLATION_SECONDS` for a message that runs alone is replaced,
+   and finishes its handlers. Sharing it instead would hide which message crashes it.
 """
 
 import asyncio
@@ -26,7 +28,7 @@ from typing import Any, Final, Protocol
 
 from raftq.backoff import Backoff
 from raftq.client.consuming.confirmations import record_losses
-from raftq.client.consuming.scheduler import must_run_alone
+from raftq.client.consuming.scheduler import ISOLATION_SECONDS, must_run_alone
 from raftq.client.message import BaseMessage
 from raftq.env.service_output import count_dropped_by_child
 from raftq.errors import InvalidArgument, StaleReceipt
@@ -119,6 +121,8 @@ class _ChildState:
     """The worker has killed it, so its death says nothing about a message that is not overdue."""
     is_responsive: bool = False
     tracks_losses: bool = False
+    isolation_timer: asyncio.TimerHandle | None = None
+    """It runs while a message that runs alone holds the other slots (rule 9)."""
     replace: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -240,6 +244,7 @@ class ProcessPool:
             and not any(call.is_overdue for call in child.calls.values())
         ]
         waiting, self._waiting = self._waiting, []
+        drained = []
         isolation_slots, self.deferred = self._free_for_isolation(), 0
         for call in waiting:
             # `confirm` is pending for a suspected message, whose start the cluster must commit before it runs.
@@ -261,11 +266,26 @@ class ProcessPool:
                 self._waiting.append(call)
                 if child is not None:
                     children.remove(child)
+                    drained.append(child)
             else:
                 self._run(child, call)
         self._open_to_all, self._may_isolate = children, isolation_slots > 0 or self._size == 1
         while self._lost and children:
             children[0].process.send(self._lost.pop())
+        for child in self._children if self._setup.concurrency > 1 else ():
+            self._time_isolation(
+                child, child in drained or (child.is_exclusive and bool(child.calls))
+            )
+
+    def _time_isolation(self, child: _ChildState, is_held: bool) -> None:
+        if is_held and child.isolation_timer is None:
+            reason = "a message that runs alone keeps its other slots idle"
+            child.isolation_timer = self._loop.call_later(
+                ISOLATION_SECONDS, self._replace, child, reason
+            )
+        elif not is_held and child.isolation_timer is not None:
+            child.isolation_timer.cancel()
+            child.isolation_timer = None
 
     def _run(self, child: _ChildState, call: _HandlerCall) -> None:
         number = next(self._numbers)
@@ -451,9 +471,7 @@ class ProcessPool:
 
     def _end_subprocesses(self, child: _ChildState) -> None:
         if child.process.note_subprocesses():
-            reason = "it has subprocesses after a time limit or an abort"
-            log.info("replacing handler process %d: %s", child.process.pid, reason)
-            self._retire(child)
+            self._replace(child, "it has subprocesses after a time limit or an abort")
 
     def _kill(self, child: _ChildState) -> None:
         child.is_killed = child.is_retiring = True
@@ -462,7 +480,11 @@ class ProcessPool:
     def _recycle(self, child: _ChildState, memory: int) -> None:
         child.is_over_memory |= self._setup.limits.is_over_memory(memory)
         reason = self._setup.limits.reached(child.finished_calls + len(child.calls), memory)
-        if reason and not child.is_retiring and not self._is_stopping:
+        if reason:
+            self._replace(child, reason)
+
+    def _replace(self, child: _ChildState, reason: str) -> None:
+        if child in self._children and not child.is_retiring and not self._is_stopping:
             log.info("replacing handler process %d: %s", child.process.pid, reason)
             self._retire(child)
 

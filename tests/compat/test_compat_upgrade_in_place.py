@@ -8,13 +8,14 @@ import signal
 import subprocess
 import sys
 import urllib.request
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
 from compat_processes import CURRENT, LEVELS, RELEASES, spawn, wait_for
 
 from raftq.embedded import Node
+from raftq.jobs import Jobs
 
 pytestmark = pytest.mark.cluster
 
@@ -38,6 +39,28 @@ def handle(message):
     if message.body == b"crash" and message.delivery_count == 1:
         os._exit(3)
     pathlib.Path(message.body.decode()).touch()
+"""
+TASKS = """
+import os, pathlib, time
+from raftq.jobs import Jobs, current
+
+jobs = Jobs(queue_options={"visibility_timeout": 1, "backoff": 0.01})
+
+@jobs.task(name="export")
+def export():
+    if not pathlib.Path("first").exists():
+        pathlib.Path("first").touch()
+        while not pathlib.Path("switched").exists():
+            time.sleep(0.02)
+        os._exit(3)
+    try:
+        while not pathlib.Path("stopped").exists():
+            current().report(1)
+            pathlib.Path("reported").touch()
+            time.sleep(0.02)
+    except BaseException as error:
+        pathlib.Path("stopped").write_text(type(error).__name__)
+        raise
 """
 
 
@@ -111,6 +134,27 @@ def test_a_worker_replaces_a_handler_process(installed):
             installed.switch()
             client.send("jobs", b"crash")
             installed.wait_for("the second attempt", (installed.directory / "crash").exists)
+
+
+@pytest.mark.parametrize("installed", ["upgrade"], indirect=True)
+def test_a_superseded_attempt_stops_under_a_worker_of_the_release(installed):
+    directory = installed.directory
+    (directory / "tasks.py").write_text(TASKS)
+    with Node(data=directory / "data") as node, closing(Jobs(node.url)) as jobs:
+        command = ["-m", "raftq", "worker", "--app", "tasks:jobs", "--processes", 1]
+        with installed.running(*command, "--url", node.url) as worker:
+            installed.wait_for("the worker", lambda: "consuming" in installed.log())
+            job = jobs.remote("export").enqueue()
+            installed.wait_for("the first attempt", (directory / "first").exists)
+            installed.switch()
+            (directory / "switched").touch()
+            installed.wait_for("the second attempt", (directory / "reported").exists)
+            worker.send_signal(signal.SIGSTOP)
+            wait_for("the expiry", lambda: job.status().state != "in_flight")
+            worker.send_signal(signal.SIGCONT)
+            job.result(100)
+            assert (directory / "stopped").read_text() == "Superseded"
+            assert "Traceback" not in installed.log()
 
 
 def workers_of(supervisor):

@@ -61,3 +61,19 @@ def resumes():
         time.sleep(600)
     for done in range(1_000):
         current().report(done, cursor=current().progress.cursor)
+
+
+@jobs.task
+def reports(path):
+    with noting(path):
+        while current().message.delivery_count == 1:
+            current().report(1)
+            time.sleep(0.02)
+
+
+@jobs.task
+async def reports_async(path):
+    with noting(path):
+        while current().message.delivery_count == 1:
+            current().report(1)
+            await asyncio.sleep(0.02)

@@ -5,10 +5,10 @@ from functools import partial
 
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.client import BaseClient
-from raftq.jobs import Aborted
+from raftq.jobs import Aborted, Superseded
 from raftq.jobs.cluster import ClusterJobs
 from raftq.jobs.handler import JobHandler, WorkerPlan
-from raftq.worker.dispatch import DispatchOptions, JobDispatcher, WorkerStats
+from raftq.worker.dispatch import NOT_STARTED, DispatchOptions, JobDispatcher, WorkerStats
 from raftq.worker.jobs import WorkerFacts
 from raftq.worker.logs import describe
 from raftq.worker.shutdown import ShutdownDeadline
@@ -35,6 +35,8 @@ class Runner:
         try:
             with self._handler.around_job(job.message, job.report):
                 await self._handler(job.message)
+        except Superseded:
+            return NOT_STARTED
         except (Exception, Aborted) as error:
             return describe(error)
         return None

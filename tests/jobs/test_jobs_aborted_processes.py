@@ -1,5 +1,6 @@
 """Aborts and progress in handler processes."""
 
+import asyncio
 import importlib
 import os
 import signal
@@ -9,7 +10,9 @@ import jobs_world as world
 import pytest
 from support.waiting import until
 
+from raftq.client.consuming.confirmations import record_losses
 from raftq.jobs import Progress
+from raftq.worker.monitoring import AbortsAndProgress
 
 cluster, prefix = world.cluster, world.prefix
 
@@ -65,3 +68,27 @@ def test_a_stubborn_job_is_killed_after_its_neighbor_has_finished(app, tmp_path,
         with pytest.raises(ProcessLookupError):
             os.kill(process, 0)
     assert (tmp_path / "neighbor").read_text().split() == ["started"]
+
+
+@pytest.mark.parametrize(
+    "options", [{"concurrency": 2}, {"processes": 1}, {"processes": 1, "concurrency": 2}], ids=str
+)
+def test_a_superseded_attempt_is_stopped_wherever_it_runs(app, tmp_path, monkeypatch, options):
+    deliveries = []
+    begin = AbortsAndProgress.begin
+
+    def noting(self, message, control):
+        deliveries.append((asyncio.get_running_loop(), message))
+        begin(self, message, control)
+
+    monkeypatch.setattr(AbortsAndProgress, "begin", noting)
+    with world.working(app.jobs, visibility_timeout=1, **options):
+        for task in app.reports, app.reports_async:
+            path = tmp_path / task.name
+            job = start(task, path)
+            loop, message = deliveries[-1]
+            loop.call_soon_threadsafe(record_losses, [message], "the test has taken it")
+            job.result(100)
+            until(lambda path=path: "Superseded" in path.read_text())
+            assert sorted(path.read_text().split()) == ["Superseded", "started", "started"]
+            assert deliveries[-1][1].failures == 0

@@ -15,7 +15,7 @@ from raftq.client.blocking.message import BlockingMessage
 from raftq.client.client import BaseClient
 from raftq.client.consuming.consumer import Consumer
 from raftq.errors import NoQuorum, QueueInStandby
-from raftq.jobs import Jobs, current
+from raftq.jobs import Jobs, Superseded, current
 from raftq.jobs.cluster import ClusterJobs
 from raftq.sim.environment.hardware import Hardware
 
@@ -55,7 +55,8 @@ class Scenario:
         self.resumed += progress is not None
         for done in range(progress.done if progress else 0, steps):
             await asyncio.sleep(0.25)
-            job.report(done + 1, cursor=attempt)
+            with suppress(Superseded):  # Even an attempt that goes on must overwrite nothing.
+                job.report(done + 1, cursor=attempt)
 
     async def enqueue(self, steps):
         return await self.cluster.send(self.task._outgoing((steps,), {}))

@@ -6,6 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftq.client.consuming.scheduler import ISOLATION_SECONDS
+from raftq.sim.environment.loop import SimLoop
 from raftq.worker import channel
 from raftq.worker.dispatch import NOT_STARTED, DispatchedJob
 from raftq.worker.jobs import JobOptions, runs_alone
@@ -174,3 +176,34 @@ def test_a_soft_limit_replaces_only_a_process_with_subprocesses(is_left, monkeyp
         await pool.close(0)
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("is_behind_long_job", [False, True])
+def test_a_long_suspect_keeps_its_process_but_not_the_other_slots(is_behind_long_job, monkeypatch):
+    monkeypatch.setattr(channel.MessageCopy, "of", lambda message: message)
+    processes = []
+
+    def new_process():
+        processes.append(Process())
+        return processes[-1]
+
+    async def scenario():
+        pool = ProcessPool(channel.Setup(b"", 8, {}, False, False), 1, 0, new_process)
+        await pool.open(lambda: None, pytest.fail)
+        suspect = job()
+        suspect.message.source.suspicion = 2
+        for each in (job(), suspect) if is_behind_long_job else (suspect,):
+            pool.start(each)
+        await asyncio.sleep(ISOLATION_SECONDS - 1)
+        assert pool.free == 0
+        await asyncio.sleep(10 * ISOLATION_SECONDS)
+        assert pool.free == 8
+        assert [len(each.jobs) for each in processes] == [1] * (1 + is_behind_long_job) + [0]
+        assert not any(each.ended.is_set() for each in processes)
+        for each in processes[:-1]:
+            each.receive(channel.Done(each.jobs.pop(), None))
+            assert each.ended.is_set()
+        await pool.close(0)
+
+    with SimLoop() as loop:
+        loop.run_until_complete(scenario())

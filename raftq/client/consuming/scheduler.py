@@ -12,8 +12,9 @@ it returns. The rules that users rely on are in the guide to workers. They follo
 2. If that queue has messages but none is buffered, the slot is kept for one receive. A limited queue is
    fetched from only for slots that are reserved like that, and otherwise only watched for messages.
 3. A message that has waited half a second is requeued, unless it waits for its key (`ConsumerFeed.tick`).
-4. A handler keeps its key and its slot until it ends, even if it is overdue.
+4. A handler keeps its slot until it ends, even if it is overdue, and its key until its message is settled.
 5. A suspect that must run alone waits for the other handlers, and nothing else starts until it ends.
+   That holds only while no handler has run for `ISOLATION_SECONDS`, or a long job would idle the other slots.
    Where handlers have processes of their own, the pool isolates it instead, once it `admits` it.
 """
 
@@ -28,6 +29,9 @@ from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.deferred_dataclass import dataclass
 from raftq.wire.requests import ISOLATE
+
+ISOLATION_SECONDS: Final = 20.0
+"""How long a suspect, or a handler that it waits for, may keep a worker's other slots idle."""
 
 _LEAD_MAX_US: Final = SECOND_US // 4
 """However long its handlers took, a queue waits for no more than this much of another's work."""
@@ -63,10 +67,12 @@ class _QueueLoad:
     last_us: int = _QUICK_US
 
 
-class _RunningHandler(NamedTuple):
+@dataclass(slots=True)
+class _RunningHandler:
     feed: ConsumerFeed[Any]
     key: object
     since: int
+    has_slot: bool = True
 
 
 def must_run_alone(message: BaseMessage) -> bool:
@@ -123,8 +129,8 @@ class MessageScheduler:
         on_isolation: Callable[[BaseMessage], None] = lambda _: None,
     ) -> None:
         self.feeds: list[ConsumerFeed[Any]] = []
-        self.isolation_us: int | None = None
-        """The longest wait by rule 5, for an application that may acknowledge in batches."""
+        self.isolation_us = int(ISOLATION_SECONDS * SECOND_US)
+        """The bound of rule 5. An iterated consumer sets its own, because it may acknowledge in batches."""
         self._now = now
         self._isolates = isolates
         self._admits = admits
@@ -225,18 +231,28 @@ class MessageScheduler:
             for feed in self.feeds:
                 feed.stall()
 
-    def ended(self, message: BaseMessage) -> None:
-        handlers = self._running if message in self._running else self._overdue
-        feed, key, since = handlers.pop(message)
-        queue = self._queues[feed.queue]
+    def slot_freed(self, message: BaseMessage) -> None:
+        """Note that the message's handler has ended. The message keeps its key until `ended`."""
+        handler = self._running.get(message) or self._overdue[message]
+        if not handler.has_slot:
+            return
+        handler.has_slot = False
+        feed, queue = handler.feed, self._queues[handler.feed.queue]
         queue.running -= 1
-        queue.last_us = self._now() - since
+        queue.last_us = self._now() - handler.since
         used_us = queue.used_us + queue.last_us + feed.rate.fetch_us * feed.is_limited
         queue.used_us = min(used_us, self._start_us + _LEAD_MAX_US)
-        if (others := queue.keys.pop(key, 1) - 1) > 0:
-            queue.keys[key] = others
+
+    def ended(self, message: BaseMessage) -> None:
+        """Note that the message is settled, which frees its key."""
+        self.slot_freed(message)
+        handler = self._running.pop(message, None) or self._overdue.pop(message)
+        queue, key = handler.feed.queue, handler.key
+        keys = self._queues[queue].keys
+        if (others := keys.pop(key, 1) - 1) > 0:
+            keys[key] = others
         for each in self.feeds:
-            each.handler_ended(frees_key=key is not None and each.queue == feed.queue)
+            each.handler_ended(frees_key=key is not None and each.queue == queue)
 
     # --- Isolation ---------------------------------------------------------------------------
 
@@ -261,8 +277,9 @@ class MessageScheduler:
             return False
         if self._isolating_since is None:
             self._isolating_since = self._now()
-        waited_us = self._now() - self._isolating_since
-        return self.is_isolating and (self.isolation_us is None or waited_us < self.isolation_us)
+        oldest = next(iter(self._running.values()), None)
+        since = self._isolating_since if oldest is None else oldest.since
+        return self.is_isolating and self._now() - since < self.isolation_us
 
     # --- Fetching and requeuing --------------------------------------------------------------
 

@@ -8,14 +8,25 @@ import asyncio
 import math
 from collections.abc import AsyncGenerator, Container
 from contextlib import aclosing, suppress
-from typing import Final, Generic
+from typing import Any, Final, Generic
 
-from raftq.calls.job_logs import JobLog, Record, runnable_job
+from raftq.calls.job_logs import JobLog, JobRecord, JobRef, Record, runnable_job
+from raftq.calls.progress import first_job
+from raftq.client.client import BaseClient
+from raftq.client.message_walk import MessageWalker
 from raftq.client.options import Start
 from raftq.client.ports import SECOND_US
 from raftq.client.queue_lookup import may_exist
 from raftq.client.results import QueueSummary
-from raftq.errors import AccessDenied, Conflict, OffsetOutOfRange, ProtocolError, RaftqError
+from raftq.errors import (
+    AccessDenied,
+    Conflict,
+    InvalidArgument,
+    OffsetOutOfRange,
+    ProtocolError,
+    QueueNotFound,
+    RaftqError,
+)
 from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem
 
 _RENEWAL_SECONDS_MAX: Final = 60.0
@@ -65,15 +76,60 @@ class LogTail(Generic[Record]):
                 await reader.close()
 
 
+class ForwardedJobs:
+    """Tells which jobs are in dead-letter queues. It reads such a queue at most once in a pass of a renewer."""
+
+    def __init__(self, client: BaseClient[Any]) -> None:
+        self._client = client
+        self._found: dict[str, set[JobRef]] = {}
+        self._read_in_pass: set[str] = set()
+
+    def begin_pass(self) -> None:
+        self._read_in_pass.clear()
+
+    async def has(self, record: JobRecord) -> bool:
+        """Return whether the record's job is there, or was at the last reading. Raises: RaftqError."""
+        queue = record.live_job.place.queue
+        if record.job not in self._found.get(queue, ()) and queue not in self._read_in_pass:
+            self._found[queue] = await self._read(queue)
+            self._read_in_pass.add(queue)
+        is_found = record.job in self._found[queue]
+        self._found[queue].discard(record.job)  # Its next renewal needs a new reading.
+        return is_found
+
+    async def _read(self, queue: str) -> set[JobRef]:
+        jobs: set[JobRef] = set()
+        with suppress(QueueNotFound, InvalidArgument):  # It may have no default subscription.
+            holder = (await self._client.get_queue(queue)).config.get("dead_letter_queue")
+            if not holder or not await is_granted(self._client, "receive", holder):
+                return jobs
+            letters = await MessageWalker.open(self._client, holder)
+            for row in (await self._client.describe_queue(holder)).partitions:
+                async for step in letters.walk(
+                    row.partition, range(row.next_offset), tried=None, keeps=lambda _: True
+                ):
+                    jobs.update(filter(None, (first_job(each.message) for each in step.found)))
+        return jobs
+
+
 class RecordRenewer(Generic[Record]):
-    """Renews the old records of jobs that are still in `queues`. With `removes_ended`, it removes those of ended ones."""
+    """Renews the old records of jobs that are still in `queues`, or among the `letters`.
+
+    With `removes_ended`, it removes the others.
+    """
 
     def __init__(
-        self, log: JobLog[Record], queues: Container[str], *, removes_ended: bool = False
+        self,
+        log: JobLog[Record],
+        queues: Container[str],
+        *,
+        removes_ended: bool = False,
+        letters: ForwardedJobs | None = None,
     ) -> None:
         self._log = log
         self._queues = queues
         self._removes_ended = removes_ended
+        self._letters = letters
         self._tail = LogTail(log)
         self.is_log_absent = False
         """Whether the log was missing or forbidden when it was last checked."""
@@ -106,17 +162,19 @@ class RecordRenewer(Generic[Record]):
         may_remove = self._removes_ended and await is_granted(client, "manage", found.name)
         if may_remove:
             seconds = min(seconds, _REVIEW_SECONDS)
-        clock = client._router.outside.clock  # noqa: SLF001 - the simulator replaces it.
-        newest = clock.wall() / SECOND_US - seconds
+        if self._letters is not None:
+            self._letters.begin_pass()
+        newest = client._router.outside.clock.wall() / SECOND_US - seconds  # noqa: SLF001
         async with aclosing(self._tail.read(found, follow=False)) as records:
             async for record, written_at in records:
                 if written_at > newest:
                     return
-                if not record.has_ended and record.job.place.queue in self._queues:
+                if not record.has_ended and record.live_job.place.queue in self._queues:
                     await self._renew(found, record, may_remove=may_remove)
 
     async def _renew(self, found: QueueSummary, record: Record, *, may_remove: bool) -> None:
-        if await runnable_job(self._log.client, record.job) is None:
+        is_runnable = await runnable_job(self._log.client, record.live_job) is not None
+        if not is_runnable and not (self._letters and await self._letters.has(record)):
             if may_remove:
                 await self._log.remove(record)
             return

@@ -10,13 +10,13 @@ from typing import Any
 
 from raftq.calls.aborts import abort_log
 from raftq.calls.job_logs import ApplicationInfo, JobRef, runnable_job
-from raftq.calls.progress import progress_log
+from raftq.calls.progress import first_job, progress_log
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
 from raftq.errors import RaftqError
 from raftq.failures import without_given_up
 from raftq.jobs.core.abort_watch import AbortWatch
-from raftq.jobs.core.log_tail import RecordRenewer
+from raftq.jobs.core.log_tail import ForwardedJobs, RecordRenewer
 from raftq.jobs.core.progress_store import AttemptProgress, CheckedProgressLog
 from raftq.jobs.core.settings import Settings
 from raftq.task_groups import together
@@ -42,7 +42,7 @@ class ApplicationMonitor:
         # A renewer rewrites the records of unfinished jobs before retention deletes them.
         self._abort_renewal = RecordRenewer(aborts, queues, removes_ended=True)
         self._progress = CheckedProgressLog(progress)  # It checks permissions and encryption.
-        self._progress_renewal = RecordRenewer(progress, queues)
+        self._progress_renewal = RecordRenewer(progress, queues, letters=ForwardedJobs(client))
         self.wait_until_ready = self._aborts.wait_until_ready
         self.is_aborted = self._aborts.is_aborted
         self.look_up = self._aborts.look_up
@@ -74,7 +74,7 @@ class ApplicationMonitor:
         self, message: BaseMessage, is_held: Callable[[], Awaitable[bool]]
     ) -> AttemptProgress:
         """Return one attempt's store. `is_held` confirms that this worker still has the job in flight."""
-        return AttemptProgress(self._progress, _job_in(message), is_held)
+        return AttemptProgress(self._progress, _job_in(message), first_job(message), is_held)
 
     def may_have_progress(self, message: BaseMessage) -> bool:
         """Return whether to read stored progress. A first delivery has some only after a redrive or restore."""

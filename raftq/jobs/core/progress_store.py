@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from raftq.calls.job_logs import JobRef
-from raftq.calls.progress import ProgressLog, ProgressRecord
+from raftq.calls.progress import ProgressLog, ProgressRecord, progress_owner
 from raftq.calls.seen import MessageLocation
 from raftq.client.queue_lookup import may_exist
 from raftq.client.results import QueueSummary
@@ -45,9 +45,13 @@ class CheckedProgressLog:
         await self._receive.require()
         return await self._log.read(place)
 
+    async def owner_of(self, job: JobRef, first: JobRef) -> JobRef:
+        await self._receive.require()
+        return await progress_owner(self._log, job, first)
+
     async def write(self, record: ProgressRecord, version: int | None) -> int | None:
         await self._send.require()
-        queue = record.job.place.queue
+        queue = record.live_job.place.queue  # A sender can name any queue as the first job's.
         try:
             return await self._log.write(await self._provide(queue), record, version=version)
         except QueueNotFound:  # The second try creates the log again.
@@ -71,13 +75,19 @@ class CheckedProgressLog:
 
 
 class AttemptProgress:
-    """The `ProgressStore` of one attempt."""
+    """The `ProgressStore` of one attempt. `first` is the job of which it is a copy, if any."""
 
     def __init__(
-        self, log: CheckedProgressLog, job: JobRef, is_held: Callable[[], Awaitable[bool]]
+        self,
+        log: CheckedProgressLog,
+        job: JobRef,
+        first: JobRef | None,
+        is_held: Callable[[], Awaitable[bool]],
     ) -> None:
         self._log = log
         self._job = job
+        self._first = first
+        self._owner: JobRef | None = None
         self._is_held = is_held
         self._attempt = ambient.random_hex(8)
         self._lock = asyncio.Lock()
@@ -99,16 +109,18 @@ class AttemptProgress:
 
     async def write(self, report: Report, *, has_ended: bool) -> None:
         done, of, cursor = report
-        record = ProgressRecord(
-            job=self._job,
-            has_ended=has_ended,
-            attempt=self._attempt,
-            done=done,
-            of=of,
-            cursor=cursor,
-        )
         async with self._lock:
             try:
+                owner = await self._find_owner()
+                record = ProgressRecord(
+                    job=owner,
+                    copy=None if owner == self._job else self._job,
+                    has_ended=has_ended,
+                    attempt=self._attempt,
+                    done=done,
+                    of=of,
+                    cursor=cursor,
+                )
                 await self._write(record)
             except RaftqError as error:
                 self._warn_or_raise(error)
@@ -118,6 +130,11 @@ class AttemptProgress:
         if error.retriable:
             raise error
         warn_of_problem(self._log.name, error)
+
+    async def _find_owner(self) -> JobRef:
+        if self._owner is None and self._first is not None:
+            self._owner = await self._log.owner_of(self._job, self._first)
+        return self._owner or self._job
 
     async def _write(self, record: ProgressRecord) -> None:
         while not self._is_superseded:
@@ -133,9 +150,10 @@ class AttemptProgress:
                 return
 
     async def _read(self) -> tuple[ProgressRecord | None, int | None]:
-        stored, version = await self._log.read(self._job.place)
+        owner = await self._find_owner()
+        stored, version = await self._log.read(owner.place)
         is_first_read = not self._knows_previous
         self._knows_previous = True
-        if is_first_read and stored and stored.job == self._job and stored.attempt != self._attempt:
+        if is_first_read and stored and stored.job == owner and stored.attempt != self._attempt:
             self._previous = stored.done, stored.of, stored.cursor
         return stored, version
