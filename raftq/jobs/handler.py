@@ -18,12 +18,12 @@ from raftq.client.blocking.message import BlockingMessage, Settlement, watching_
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
 from raftq.client.transport.own_loop import refuse_deadlock
-from raftq.errors import InvalidArgument, InvalidCall, RaftqError
+from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.abandoned import warn_of_abandoned_queues
 from raftq.jobs.absorbing import advise_own_queue
 from raftq.jobs.cluster import ClusterBackend, ClusterJobs
 from raftq.jobs.context import Context, Retry, running
-from raftq.jobs.core.arguments import misfit_before_call, misfit_behind
+from raftq.jobs.core.arguments import misfit_behind
 from raftq.jobs.core.attempts import (
     call_or_reject,
     job_options,
@@ -39,7 +39,6 @@ from raftq.jobs.core.settings import Settings
 from raftq.jobs.core.startup import prepare_queues, prepare_results
 from raftq.jobs.core.task_options import TaskOptions, sent_options
 from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_thread
-from raftq.jobs.core.typed_calls import InvalidValue
 from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry
 from raftq.jobs.failure import Failure, failure_in
 from raftq.jobs.flows.consumer import FlowConsumer
@@ -48,7 +47,6 @@ from raftq.jobs.on_failure import FailureSender, failure_call
 from raftq.jobs.outcomes import JobOutcome, trace_of, without_shape
 from raftq.jobs.reporting import ProgressReporter
 from raftq.jobs.values.hints import ANY
-from raftq.jobs.values.value_free import hiding_values
 from raftq.jobs.worker_plan import WorkerPlan, shared_keys
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks
@@ -296,17 +294,10 @@ class JobHandler(SupervisedHandler):
             problem = self._tasks.why_unknown(call.task)
             self._wait_for_newer_worker(call, message, problem)
             raise UnknownTask(problem)
-        # The sender has bound the arguments, so even a missing one shows another version of the task.
-        if misfit := misfit_before_call(task, call, may_lack_arguments=False):
-            self._wait_for_newer_worker(call, message, misfit)
-        try:
-            is_encrypted = partial(self._is_encrypted, call, message)
-            call = hiding_values(partial(self._tasks.read, call), is_encrypted=is_encrypted)
-        except InvalidValue:
-            raise
-        except InvalidCall as error:
-            self._wait_for_newer_worker(call, message, str(error))
-            raise
+        verdict = self._tasks.judge(call, partial(self._is_encrypted, call, message))
+        if verdict.wait_reason:
+            self._wait_for_newer_worker(call, message, verdict.wait_reason)
+        call = verdict.accepted_call()
         value = attempt.control.call(partial(_call_task, task, call))
         if value is None:
             return None
