@@ -30,7 +30,7 @@ from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.template_fields import determines
 from raftq.jobs.core.typed_calls import fill_template, types_digest, write_arguments
 from raftq.jobs.core.workload import TaskSchedule
-from raftq.jobs.values.hints import TypeHint
+from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.value_free import with_value_free
 from raftq.reserved_names import APPLICATION_LABEL
 from raftq.text.parsing import Duration
@@ -321,6 +321,11 @@ class TaskRegistry:
     def read(self, call: Call) -> Call:
         """Return a known task's call with the arguments that its sender meant. Raises: InvalidCall."""
         return self.judge(call).accepted_call()
+
+    def returns_of(self, name: str) -> TypeHint:
+        """Return the annotation by which this process reads a task's results."""
+        task = self.get(name)
+        return ANY if task is None else task.returns
 
     def keeps_result(self, call: Call) -> bool:
         task = self.get(call.task)

@@ -11,15 +11,22 @@ from typing import Any, Final
 from raftq.calls.format import Call
 from raftq.client.client import BaseClient
 from raftq.client.results import QueueDescription, QueueSummary
+from raftq.errors import JobFailed
 from raftq.jobs.abandoned import QueueOwnership, find_abandoned_queues, jobs_application, package_of
 from raftq.jobs.absorbing import own_queue_advice
-from raftq.jobs.checking.deployment import Deployment, Incompatibility, WorkerPermission
+from raftq.jobs.checking.deployment import (
+    Deployment,
+    Incompatibility,
+    UnreadableResult,
+    WorkerPermission,
+)
 from raftq.jobs.checking.verdicts import incompatibility_of
+from raftq.jobs.core.arguments import undescribed_class
 from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.settings import RESULTS_LOG
-from raftq.jobs.core.typed_calls import undescribed_class
 from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry, promises_result
 from raftq.jobs.on_failure import on_failure_problem
+from raftq.jobs.outcomes import decode_outcome
 from raftq.jobs.worker_plan import WorkerPlan, shared_keys
 
 _GONE: Final = Incompatibility(
@@ -38,6 +45,7 @@ _FOREIGN: Final = Incompatibility(
     "no such task is declared, but the queue may be another service's",
     "If it is, declare the task with jobs.remote. Otherwise keep it until those jobs have run",
 )
+_KEEP_RETURN_TYPE: Final = "Keep the task's return type until those flows have ended"
 
 
 def _undeclared(queue_name: str) -> Incompatibility:
@@ -100,6 +108,22 @@ class JobsDeployment(Deployment):
         if task is None:
             return self._unknown(queue_name, call.task)
         return incompatibility_of(task, self.tasks.judge(call)) or _undescribed(task, call)
+
+    def unreadable_result(self, record: bytes, *, is_encrypted: bool) -> UnreadableResult | None:
+        if b'"is_typed":true' not in record:  # Most results are plain, and need no decoding.
+            return None
+        try:
+            outcome = decode_outcome(record)
+        except (ValueError, RecursionError):  # Another program has written it.
+            return None
+        if is_encrypted:
+            outcome = outcome.presumed_encrypted()
+        try:
+            outcome.read_value(self.tasks.returns_of(outcome.returned_by or outcome.task))
+        except JobFailed as failure:
+            misfit = Incompatibility("problem", "result", failure.error, _KEEP_RETURN_TYPE)
+            return UnreadableResult(outcome.task, outcome.id, outcome.call_id, misfit)
+        return None
 
     def flow_queues(self) -> list[str]:
         return sorted(self._declared_queues)

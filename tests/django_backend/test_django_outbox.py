@@ -691,3 +691,17 @@ def test_the_deploy_check_reads_the_rows_and_leaves_them(with_outbox, capsys):
         with failing(OutboxRows, "bodies", db.OperationalError("no such table")):
             call_command("raftq_worker", "--check")
         assert re.search("unchecked: .* no such table", capsys.readouterr().out)
+
+
+def test_a_row_keeps_the_parameters_of_the_code_that_has_enqueued_it(
+    with_outbox, client, prefix, monkeypatch
+):
+    with with_outbox():
+        with outage():
+            greet.enqueue("ada")
+        monkeypatch.setattr("raftq.contrib.django.queues.imported_task", lambda _: pack)
+        relay_once()
+    [message] = client.receive(f"{prefix}default")
+    assert message.body.endswith(
+        b'null,"argument_names":["user"],"other_parameters":["session","template"]}'
+    )

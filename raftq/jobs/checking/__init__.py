@@ -6,6 +6,7 @@ deployment  the interface through which `Jobs` and the Django backend describe t
 gather      reads the cluster, and changes nothing
 backlog     groups a queue's jobs by why they could not run
 plans       does the same for the calls that flows (workflows) have yet to make
+results     does the same for stored results
 verdicts    words a worker's verdict on a call as a finding
 grants      finds the permissions that the worker lacks
 plain_logs  finds the logs that lack the encryption of a queue

@@ -51,7 +51,7 @@ def assess(deployment: Deployment, facts: DeploymentFacts) -> CheckReport:
     findings += deployment.findings(queues)
     findings += grant_findings(deployment, facts, has_results=bool(with_results))
     findings += map(deployment.abandoned_finding, facts.abandoned)
-    for backlog in facts.backlogs:  # Each queue's waiting jobs, checked against the new code.
+    for backlog in [*facts.backlogs, *facts.optional_backlogs]:
         findings += backlog.findings()
     return CheckReport(
         findings=list(dict.fromkeys(findings)),

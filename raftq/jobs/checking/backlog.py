@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import ClassVar, Final
 
 from raftq.calls.format import Call, MalformedTask, decode
 from raftq.calls.ids import JobId
@@ -80,12 +80,14 @@ class Backlog:
     def _location(self) -> str:
         return f"the outbox for {self.queue!r}" if self.is_outbox else f"the queue {self.queue!r}"
 
-    def _count(self, task: str, misfit: Incompatibility, job_id: str) -> None:
+    def _count(self, task: str, misfit: Incompatibility, job_id: str) -> IncompatibleJobs:
         is_new = (task, misfit.kind, misfit.name) not in self._groups
         if is_new and len(self._groups) >= _GROUPS_MAX:
             task = _OTHER_TASKS
         new = IncompatibleJobs(task, misfit, job_id)
-        self._groups.setdefault((task, misfit.kind, misfit.name), new).count += 1
+        group = self._groups.setdefault((task, misfit.kind, misfit.name), new)
+        group.count += 1
+        return group
 
     def findings(self) -> Iterator[Finding]:
         for group in self._groups.values():
@@ -121,3 +123,24 @@ class Backlog:
             )
             remedy += f". Or drop all waiting jobs of the task with `{cancel}`"
         return Finding(misfit.kind, misfit.name, self.queue, text, remedy)
+
+
+@dataclass
+class OptionalBacklog(Backlog):
+    """The tally of what the new code reads only on request, such as a queue's dead jobs. It gives only notes."""
+
+    noun: ClassVar[str] = "dead job"
+
+    def findings(self) -> Iterator[Finding]:
+        for group in self._groups.values():
+            misfit = group.misfit
+            if misfit.kind == "problem":
+                text = (
+                    f"{self._location} has {counted(group.count, self.noun, grouped=True)} of "
+                    f"{group.task:.200}, such as {quoted(group.first_id)}, that this code "
+                    f"could not use: {misfit.reason}"
+                )
+                yield Finding("note", misfit.name, self.queue, text)
+        if reason := self.refusal or (self.unreadable and "they cannot be decrypted or decoded"):
+            text = f"{self.noun}s in {self._location} are not checked: {reason}"
+            yield Finding("note", "jobs", self.queue, text)

@@ -41,6 +41,15 @@ class Incompatibility(NamedTuple):
         return self._replace(reason=self.value_free_reason or self.reason)
 
 
+class UnreadableResult(NamedTuple):
+    """A stored result that the new code could not read."""
+
+    task: str
+    job_id: str
+    call_id: str | None
+    misfit: Incompatibility
+
+
 @dataclass(frozen=True, kw_only=True)
 class Deployment(ABC):
     """Describes a worker that is about to be deployed. A `queue_name` is without the application's prefix."""
@@ -48,7 +57,7 @@ class Deployment(ABC):
     has_progress: ClassVar[bool] = False
     """Whether its tasks can report progress."""
     has_flows: ClassVar[bool] = False
-    """Whether its workers run flows (workflows)."""
+    """Whether its workers run flows (workflows), and its tasks can have typed results."""
 
     settings: Settings
     work: Workload
@@ -94,6 +103,11 @@ class Deployment(ABC):
 
     def planned_misfit(self, _queue_name: str, _call: Call, /) -> Incompatibility | None:
         """Return why the new code could not run a call that a flow has yet to send, or None."""
+        return None
+
+    def unreadable_result(self, record: bytes, *, is_encrypted: bool) -> UnreadableResult | None:
+        """Read a record of the result log as the new code would, and say if that fails."""
+        del record, is_encrypted
         return None
 
     def promises_result(self, _call: Call, /) -> bool:

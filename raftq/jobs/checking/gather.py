@@ -12,10 +12,13 @@ from typing import Any, Final
 
 from raftq.calls.grants import current_user
 from raftq.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
+from raftq.calls.seen import died_as_job, origin_of
 from raftq.client.api import QueueClient
 from raftq.client.client import BaseClient
+from raftq.client.message import BaseMessage
 from raftq.client.message_walk import MessageWalker
 from raftq.client.results import DEFAULT_SUBSCRIPTION, QueueDescription, QueueSummary
+from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.env.offload import offload
 from raftq.errors import (
     AccessDenied,
@@ -24,9 +27,10 @@ from raftq.errors import (
     QueueNotFound,
     UnsupportedVersion,
 )
-from raftq.jobs.checking.backlog import Backlog
+from raftq.jobs.checking.backlog import Backlog, OptionalBacklog
 from raftq.jobs.checking.deployment import Deployment
 from raftq.jobs.checking.plans import FlowBacklog
+from raftq.jobs.checking.results import ResultBacklog
 from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.security.permissions import User
 
@@ -48,6 +52,8 @@ class DeploymentFacts:
     """The application's queues that still store jobs, although no task names them."""
     backlogs: list[Backlog] = field(default_factory=list)
     """For each queue, the tally of jobs that the new code could not run. A `refusal` says why it was not read."""
+    optional_backlogs: list[Backlog] = field(default_factory=list)
+    """The tallies of dead jobs and of results, which do not count as unfinished jobs."""
 
 
 async def gather(
@@ -73,9 +79,81 @@ async def gather(
             facts.backlogs.append(Backlog(name, refusal="the user has no grant on it"))
     described += facts.abandoned
     facts.backlogs += await _read_all(client, facts.user, deployment, described, progress)
-    if deployment.has_flows and isinstance(client, BaseClient):
-        await _gather_flows(client, deployment, facts, progress)
+    if isinstance(client, BaseClient):
+        if deployment.subscription == DEFAULT_SUBSCRIPTION:
+            await _gather_dead(client, deployment, facts, described)
+        if deployment.has_flows:
+            await _gather_flows(client, deployment, facts, progress)
     return facts
+
+
+async def _gather_dead(
+    client: BaseClient[Any],
+    deployment: Deployment,
+    facts: DeploymentFacts,
+    queues: list[QueueDescription],
+) -> None:
+    """Add the dead jobs of these queues, also those in dead-letter queues. Somebody may retry them."""
+    assert facts.user is not None
+    names = {queue.name for queue in queues}
+    targets = {queue.config.get("dead_letter_queue") or "" for queue in queues}
+    holders = []
+    for name in filter(facts.user.sees, sorted(targets - names - {""})):
+        with suppress(QueueNotFound):
+            holders.append(await client.describe_queue(name))
+    for queue in [*queues, *holders]:
+        is_holder = queue.name not in names
+        if not queue.dead and not (is_holder and queue.depth):
+            continue
+        backlog = OptionalBacklog(queue.name, is_encrypted=bool(queue.config.get("encrypted")))
+        facts.optional_backlogs.append(backlog)
+        if not facts.user.may("receive", queue.name):
+            backlog.refusal = _NEEDS_RECEIVE
+            continue
+        with _noting_refusal(backlog):
+            await _read_dead(client, deployment, queue, backlog, names)
+
+
+async def _read_dead(
+    client: BaseClient[Any],
+    deployment: Deployment,
+    queue: QueueDescription,
+    backlog: Backlog,
+    sources: set[str],
+) -> None:
+    """Read the dead letters of one of the `sources`, or the messages that they have forwarded to another queue."""
+
+    def is_from_source(letter: BaseMessage) -> bool:
+        origin = origin_of(letter)
+        return origin is not None and origin.queue in sources and died_as_job(letter)
+
+    is_source = queue.name in sources
+    held = await MessageWalker.open(client, queue.name, only=None if is_source else is_from_source)
+    for each in queue.partitions:
+        steps = held.walk(
+            each.partition,
+            range(each.next_offset),
+            tried="dead" if is_source else None,
+            keeps=lambda row: row.reason not in FORMER_DEAD_LETTERS,
+        )
+        async for step in steps:
+            backlog.unreadable += step.unreadable
+            messages = [found.message for found in step.found]
+            await offload(backlog.add, messages, deployment)
+
+
+async def _read_results(
+    client: BaseClient[Any], deployment: Deployment, facts: DeploymentFacts, name: str
+) -> ResultBacklog:
+    """Read a log with results. Code that may not receive from it reads none of them either."""
+    assert facts.user is not None
+    log = facts.queues.get(deployment.settings.queue_prefix + name)
+    results = ResultBacklog(deployment.settings.queue_prefix + name)
+    if log is not None and facts.user.may("receive", log.name):
+        results.is_encrypted = bool(log.config.get("encrypted"))
+        with _noting_refusal(results):
+            await results.read_from(client, deployment)
+    return results
 
 
 async def _gather_logs(client: BaseClient[Any], prefix: str, facts: DeploymentFacts) -> None:
@@ -92,8 +170,10 @@ async def _gather_logs(client: BaseClient[Any], prefix: str, facts: DeploymentFa
 async def _gather_flows(
     client: BaseClient[Any], deployment: Deployment, facts: DeploymentFacts, progress: Progress
 ) -> None:
-    """Add the calls that flows have yet to make, if visible."""
+    """Add the stored results, and the calls that flows have yet to make, if visible."""
     assert facts.user is not None
+    results = await _read_results(client, deployment, facts, RESULTS_LOG)
+    facts.optional_backlogs.append(results)
     flows = deployment.settings.queue_prefix + FLOWS_QUEUE
     journal = deployment.settings.queue_prefix + JOURNAL_LOG
     if flows not in facts.queues:
@@ -109,6 +189,8 @@ async def _gather_flows(
     if not facts.user.may("receive", flows):
         plans.refusal = _NEEDS_RECEIVE
         return
+    copies = await _read_results(client, deployment, facts, JOURNAL_LOG)
+    plans.unreadable_results = results.by_call | copies.by_call
     log = facts.queues.get(journal) if facts.user.may("receive", journal) else None
     with _noting_refusal(plans):
         report = partial(_report, progress, facts.backlogs)

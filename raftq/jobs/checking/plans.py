@@ -1,17 +1,21 @@
 """Finds the calls that unfinished and dead flows have yet to make, and that the new code could not run.
 
-This is part of the pre-deploy check (`--check`). A flow is a workflow of task calls: its message lists all
-of them (the plan), and its journal records which were enqueued and which succeeded.
+It also finds the results that their next steps could not read. This is part of the pre-deploy check (`--check`).
+A flow is a workflow of task calls: its message lists all of them (the plan), and its journal records which
+were enqueued and which succeeded.
 """
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.plan import NewerPlan, PlannedCall, decode_plan
+from raftq.calls.flows.plan import FlowPlan, NewerPlan, PlannedCall, decode_plan
 from raftq.calls.flows.state import FlowState
-from raftq.calls.format import MalformedTask, decode
+from raftq.calls.format import Call, MalformedTask, decode
 from raftq.calls.ids import JobId
 from raftq.client.client import BaseClient
 from raftq.client.message_walk import MessageWalker, WalkedMessage
@@ -36,6 +40,8 @@ class _IncompatibleCalls(NamedTuple):
     flow: JobId
     is_dead: bool
     calls: list[tuple[int | None, str, Incompatibility]]
+    results: list[tuple[list[int], str, Incompatibility]]
+    """The results that could not be read, each after the members that get it as `previous`."""
 
 
 @dataclass
@@ -44,6 +50,8 @@ class FlowBacklog(Backlog):
 
     plain_queues: set[str] = field(default_factory=set)
     """A finding quotes arguments only of the calls for these queues."""
+    unreadable_results: dict[str | None, Incompatibility] = field(default_factory=dict)
+    """By the id of the call that has returned it."""
 
     async def read_from(
         self,
@@ -87,10 +95,10 @@ class FlowBacklog(Backlog):
             self.read += 1
             self.total = max(self.total, self.read)
             try:
-                found.append(_misfits_of(held, deployment, self.plain_queues))
+                found.append(self._misfits_of(held, deployment))
             except MalformedTask:
                 self._malformed += 1
-        return [each for each in found if each.calls]
+        return [each for each in found if each.calls or each.results]
 
     def _count_pending(self, found: _IncompatibleCalls, state: FlowState) -> None:
         """Count the calls that the flow has yet to send. An enqueued call is checked in its own queue."""
@@ -101,11 +109,15 @@ class FlowBacklog(Backlog):
             is_under_way = member in state.placed and not found.is_dead
             if member not in state.succeeded and not is_under_way:
                 self._count(task, misfit, str(found.flow))
+        for readers, task, misfit in found.results:
+            if not state.succeeded.issuperset(readers):
+                self._count(task, misfit, str(found.flow))
 
     def _finding(self, group: IncompatibleJobs) -> Finding:
         misfit = group.misfit
+        verb, noun = ("pass on", "result") if misfit.name == "result" else ("make", "call")
         text = (
-            f"the flows in {self.queue!r} have yet to make {counted(group.count, 'call', grouped=True)} "
+            f"the flows in {self.queue!r} have yet to {verb} {counted(group.count, noun, grouped=True)} "
             f"of {group.task:.200}, such as the flow {group.first_id:.200}: {misfit.reason}"
         )
         remedy = misfit.remedy
@@ -113,27 +125,46 @@ class FlowBacklog(Backlog):
             remedy += ". Or abort those flows, and purge the dead ones"
         return Finding(misfit.kind, misfit.name, self.queue, text, remedy)
 
+    def _misfits_of(self, held: WalkedMessage, deployment: Deployment) -> _IncompatibleCalls:
+        """Check every call of one flow's message, and its result. Raises: MalformedTask."""
+        message = held.message
+        own_call = decode(message.body)
+        found = _IncompatibleCalls(JobId.of(own_call, message), held.detail.state == "dead", [], [])
+        try:
+            plan = decode_plan(message.body)
+        except NewerPlan:
+            return found._replace(calls=[(None, own_call.task, _NEWER)])
+        calls: list[tuple[int | None, PlannedCall]] = list(enumerate(plan.calls))
+        if plan.on_failure is not None:
+            calls.append((None, plan.on_failure))
+        for member, planned in calls:
+            call = _as_sent(planned)
+            if misfit := deployment.planned_misfit(planned.queue, call):
+                is_plain = deployment.settings.queue_prefix + planned.queue in self.plain_queues
+                shown = misfit if is_plain else misfit.without_values()
+                found.calls.append((member, call.task, shown))
+        if self.unreadable_results:
+            found.results.extend(self._results_of(plan, deployment.work.queue_names))
+        return found
 
-def _misfits_of(
-    held: WalkedMessage, deployment: Deployment, plain_queues: Container[str]
-) -> _IncompatibleCalls:
-    """Check every call of one flow's message. Raises: MalformedTask."""
-    message = held.message
-    own_call = decode(message.body)
-    found = _IncompatibleCalls(JobId.of(own_call, message), held.detail.state == "dead", [])
-    try:
-        plan = decode_plan(message.body)
-    except NewerPlan:
-        return found._replace(calls=[(None, own_call.task, _NEWER)])
-    calls: list[tuple[int | None, PlannedCall]] = list(enumerate(plan.calls))
-    if plan.on_failure is not None:
-        calls.append((None, plan.on_failure))
-    for member, planned in calls:
-        call = planned.call
-        if misfit := deployment.planned_misfit(planned.queue, call):
-            is_plain = deployment.settings.queue_prefix + planned.queue in plain_queues
-            found.calls.append((member, call.task, misfit if is_plain else misfit.without_values()))
-    return found
+    def _results_of(
+        self, plan: FlowPlan, queue_names: Container[str]
+    ) -> Iterator[tuple[list[int], str, Incompatibility]]:
+        """Yield the flow's unreadable results, with the members in these queues that could ask for them."""
+        for step, next_step in pairwise(plan.steps):
+            readers = [each for each in next_step if plan.calls[each].queue in queue_names]
+            for call in (plan.calls[member].call for member in step):
+                if misfit := self.unreadable_results.get(call.id):
+                    yield readers, call.task, misfit
+
+
+def _as_sent(planned: PlannedCall) -> Call:
+    """Return the call as its worker will get it. Raises: MalformedTask."""
+    return replace(
+        planned.call,
+        argument_names=list(planned.argument_names),
+        other_parameters=list(planned.other_parameters),
+    )
 
 
 async def _state_in(journal: FlowJournal) -> FlowState:

@@ -7,8 +7,7 @@ from typing import Final
 
 from raftq.calls.format import Call
 from raftq.jobs.checking.deployment import Incompatibility
-from raftq.jobs.core.arguments import CallVerdict, changed_parameters
-from raftq.jobs.core.binding import refusal_inside
+from raftq.jobs.core.arguments import CallVerdict, changed_parameters, foreseen_behind
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.values.value_free import describe_without_values
 
@@ -29,8 +28,8 @@ def incompatibility_of(task: DeclaredTask, verdict: CallVerdict) -> Incompatibil
 
 
 def _behind_decorators(task: DeclaredTask, call: Call) -> Incompatibility | None:
-    """Foresee what a worker learns only by making the call. A guess fails no deploy."""
-    found = refusal_inside(task.function, len(call.args) + task.takes_context, tuple(call.kwargs))
+    """A guess about a decorator fails no deploy."""
+    found = foreseen_behind(task, call)
     if found is None:
         return None
     if found.is_certain:

@@ -21,9 +21,10 @@ from typing import Any, NamedTuple
 from raftq.calls.format import Call, other_parameters
 from raftq.calls.seen import argument_names
 from raftq.errors import InvalidCall
-from raftq.jobs.core.binding import binding_error, parameter_names
+from raftq.jobs.core.binding import InnerRefusal, binding_error, parameter_names, refusal_inside
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.typed_calls import InvalidValue, read_arguments
+from raftq.jobs.core.typed_calls import undescribed_class as undescribed_class  # noqa: PLC0414
 from raftq.jobs.values.value_free import hiding_values, with_value_free
 
 
@@ -120,6 +121,11 @@ def misfit_behind(error: BaseException, task: DeclaredTask, call: Call) -> str |
     if any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__)):
         return None
     return _misfit(function, task, call, may_lack_arguments=True)
+
+
+def foreseen_behind(task: DeclaredTask, call: Call) -> InnerRefusal | None:
+    """Foresee that a decorated function will refuse the call, which a worker learns only by making it."""
+    return refusal_inside(task.function, len(call.args) + task.takes_context, tuple(call.kwargs))
 
 
 def _misfit(
