@@ -105,7 +105,10 @@ async def _gather_dead(
         is_holder = queue.name not in names
         if not queue.dead and not (is_holder and queue.depth):
             continue
-        backlog = OptionalBacklog(queue.name, is_encrypted=bool(queue.config.get("encrypted")))
+        # A dead letter keeps the encryption of its first queue.
+        sources = [each for each in queues if each.config.get("dead_letter_queue") == queue.name]
+        is_encrypted = any(each.config.get("encrypted") for each in [queue, *sources])
+        backlog = OptionalBacklog(queue.name, is_encrypted=is_encrypted)
         facts.optional_backlogs.append(backlog)
         if not facts.user.may("receive", queue.name):
             backlog.refusal = _NEEDS_RECEIVE
