@@ -290,3 +290,14 @@ def test_any_other_unreadable_result_is_a_note(create):
     assert "2 results of quote" in note.text
     with pytest.raises(JobFailed, match="does not fit this version"):
         jobs.get(job.id).result(60)
+
+
+def test_a_dead_letter_queue_without_the_default_subscription_fails_no_check(
+    create, client, prefix
+):
+    jobs = create(queue_options={"dead_letter_queue": f"{prefix}dead"})
+    clean(jobs).enqueue("ada")
+    client.subscribe(f"{prefix}dead", "alerts")
+    client.unsubscribe(f"{prefix}dead", "default")
+    client.send(f"{prefix}dead", b"letter")
+    assert not jobs.check().problems
