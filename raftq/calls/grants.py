@@ -12,6 +12,7 @@ from raftq.client.client import BaseClient
 from raftq.client.compat.older_nodes import lacks_operation
 from raftq.errors import AccessDenied, RaftqError
 from raftq.security.permissions import UNRESTRICTED, User
+from raftq.text.commands import raftq_command
 
 
 class NeededGrant(NamedTuple):
@@ -33,6 +34,17 @@ async def current_user(client: BaseClient[Any]) -> User:
         if not lacks_operation(error):
             raise
         return UNRESTRICTED  # Such a node has no users.
+
+
+async def check_may_send(client: BaseClient[Any], queue: str) -> None:
+    """Check that the user may send to the queue, and has its encryption key. Raises: AccessDenied."""
+    user = await current_user(client)
+    if not user.may("send", queue):
+        raise AccessDenied(
+            f"user {user.name!r} may not send to queue {queue!r}; an administrator can run "
+            f"`{raftq_command('user grant', str(user.name), 'send', options=['--queues', queue])}`"
+        )
+    await client.producer(queue).open()
 
 
 async def require_grants(

@@ -6,6 +6,7 @@ It turns the arguments of `Node` into a server's configuration. `thread.py` and 
 
 import asyncio
 import errno
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -492,6 +493,9 @@ def _preload(options: NodeOptions) -> None:
         import_module("raftq.client.client")
     if options.admin_listen is not None:
         import_module("raftq.embedded.admin")
+    if "raftq.jobs" in sys.modules:  # `Jobs.worker` would import these.
+        import_module("raftq.jobs.handler")
+        import_module("raftq.worker.worker")
 
 
 def _check_addresses(options: NodeOptions) -> None:

@@ -1,4 +1,7 @@
-"""The public `Jobs`: an application's tasks, its connection and its workers."""
+"""The public `Jobs`: an application's tasks, its connection and its workers.
+
+Most processes only enqueue, so the code of a worker or a check is imported when one is created.
+"""
 
 import os
 import sys
@@ -6,10 +9,21 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Se
 from contextlib import closing, contextmanager
 from datetime import tzinfo
 from importlib import import_module
-from typing import Any, Final, NamedTuple, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    Unpack,
+    overload,
+)
 from uuid import UUID
 from weakref import WeakSet
 
+from raftq import worker as workers
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.client.api import ClientOptions
 from raftq.client.blocking.bridge import process_lock
@@ -19,8 +33,6 @@ from raftq.client.transport.url import VARIABLE as URL_VARIABLE
 from raftq.env.offload import offload
 from raftq.errors import InvalidArgument, InvalidQueueName
 from raftq.jobs.batch import Batch
-from raftq.jobs.checking.assess import assess
-from raftq.jobs.checking.gather import gather
 from raftq.jobs.checking.report import CheckReport
 from raftq.jobs.cluster import ClusterBackend
 from raftq.jobs.core.client_thread import ClientThread
@@ -36,19 +48,19 @@ from raftq.jobs.definitions import (
     remote_function,
     task_name,
 )
-from raftq.jobs.deployment import JobsDeployment
 from raftq.jobs.dev_cluster import dev_cluster_url
 from raftq.jobs.flows.flow import Flow
-from raftq.jobs.handler import JobHandler
 from raftq.jobs.job import Job, JobBackend
 from raftq.jobs.on_failure import check_signatures
 from raftq.jobs.task import AsyncTask, Task, read_on_failure
 from raftq.jobs.testing import Recorded, RecordingBackend
 from raftq.jobs.worker_plan import Reduction, WorkerPlan
 from raftq.text.parsing import Duration, parse_duration
-from raftq.worker import Worker
 from raftq.worker.hooks import Hook, Hooks, Middleware
 from raftq.worker.loading import is_async
+
+if TYPE_CHECKING:
+    from raftq.jobs.handler import JobHandler
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -359,7 +371,9 @@ class Jobs:
         backend = self._backend()
         return Job(await backend.run_async(backend.find(id)), backend, self._tasks)
 
-    def worker(self, queues: str | Sequence[str] | None = None, **worker_options: Any) -> Worker:
+    def worker(
+        self, queues: str | Sequence[str] | None = None, **worker_options: Any
+    ) -> "workers.Worker":
         """Return a `Worker` for the tasks, and their schedules. Call its `run` or `serve`.
 
         Args:
@@ -370,6 +384,8 @@ class Jobs:
         Raises:
             InvalidArgument: An option is not valid.
         """
+        from raftq.jobs.handler import JobHandler  # noqa: PLC0415
+
         plan = self._plan(queues, worker_options)
         connection = {
             name: worker_options.pop(name) for name in _CONNECTION & worker_options.keys()
@@ -378,7 +394,7 @@ class Jobs:
         settings = self._settings_with(connection, needs_url=False)
         more_schedules = worker_options.pop("schedules", ())
         backend = None if connection else self._backend
-        return Worker(
+        return workers.Worker(
             JobHandler(settings, self._tasks, plan, hooks=self._hooks, backend=backend),
             [settings.queue(name) for name in plan.queue_names],
             url=settings.url,
@@ -405,6 +421,10 @@ class Jobs:
             InvalidArgument: An option is not valid.
             RaftqError: The cluster is unavailable, or refuses the login.
         """
+        from raftq.jobs.checking.assess import assess  # noqa: PLC0415
+        from raftq.jobs.checking.gather import gather  # noqa: PLC0415
+        from raftq.jobs.deployment import JobsDeployment  # noqa: PLC0415
+
         self.worker(queues, **worker_options)  # It checks the options, and does not connect.
         plan = self._plan(queues, worker_options)
         connection = {name: worker_options[name] for name in _CONNECTION & worker_options.keys()}
@@ -562,8 +582,10 @@ class Jobs:
 
 def _load_handler(
     module: str, name: str, all_modules: list[str], configured: dict[str, Any]
-) -> JobHandler:
+) -> "JobHandler":
     """Import the application in a handler process, and build its handler."""
+    from raftq.jobs.handler import JobHandler  # noqa: PLC0415
+
     for each in all_modules:
         import_module(each)
     jobs: Jobs = getattr(import_module(module), name)

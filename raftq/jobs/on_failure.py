@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from raftq.backoff import Backoff
 from raftq.calls.format import Call, encode, other_parameters
+from raftq.calls.grants import check_may_send
 from raftq.calls.seen import argument_names
 from raftq.client.client import BaseClient
 from raftq.client.encryption import OVERHEAD_BYTES
@@ -39,7 +40,6 @@ from raftq.text.commands import queue_command
 from raftq.text.parsing import parse_size
 from raftq.worker.loading import signature_of
 from raftq.worker.logs import describe, escape, log
-from raftq.worker.recurring import check_may_send
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=5.0)
 _LOG_EVERY_SECONDS: Final = 60.0

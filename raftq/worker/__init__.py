@@ -59,7 +59,27 @@ Ending, whatever a handler is doing:
     watchdog     a small process that kills what cannot end by itself
 """
 
+from importlib import import_module
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
 from raftq.worker.schedule import Schedule
-from raftq.worker.worker import Worker
+
+if TYPE_CHECKING:
+    from raftq.worker.worker import Worker
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import on first use, so that a process that only enqueues jobs loads no worker."""
+        if name == "Worker":
+            return import_module(f"{__name__}.worker").Worker
+        if name.isidentifier() and not name.startswith("_") and find_spec(f"{__name__}.{name}"):
+            return import_module(f"{__name__}.{name}")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
 
 __all__ = ["Schedule", "Worker"]
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

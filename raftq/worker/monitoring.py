@@ -10,14 +10,16 @@ A job that nobody could cancel is rejected when it is delivered again.
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.message import BaseMessage
-from raftq.federation.polled import PolledParts
 from raftq.worker.control import JobControl
 from raftq.worker.logs import log
 from raftq.worker.progress import ProgressStore, ProgressWriter
+
+if TYPE_CHECKING:  # A process that only enqueues imports this module, and needs no federation.
+    from raftq.federation.polled import PolledParts
 
 ABORTED: Final = "the job was aborted"
 """The outcome of a handler that an abort has stopped."""
@@ -84,7 +86,7 @@ class AbortsAndProgress:
     def __init__(
         self,
         monitor: JobMonitor,
-        consumers: Iterable[Consumer[Any] | PolledParts],
+        consumers: Iterable["Consumer[Any] | PolledParts"],
         interrupt: Callable[[BaseMessage], None],
     ) -> None:
         self._monitor = monitor
@@ -111,7 +113,7 @@ class AbortsAndProgress:
                 attempt.control.abort()
                 self._interrupt(message)
         for consumer in self._consumers.values():
-            parts = consumer.consumers if isinstance(consumer, PolledParts) else [consumer]
+            parts = [consumer] if isinstance(consumer, Consumer) else consumer.consumers
             for part in parts:
                 for message in part.feed.buffer.remove(self._monitor.is_aborted):
                     self._prefetched.put_nowait(message)
@@ -167,5 +169,5 @@ class AbortsAndProgress:
         await asyncio.gather(*closing)
 
 
-def _queue_of(consumer: Consumer[Any] | PolledParts) -> str:
-    return consumer.queue if isinstance(consumer, PolledParts) else consumer.feed.queue
+def _queue_of(consumer: "Consumer[Any] | PolledParts") -> str:
+    return consumer.feed.queue if isinstance(consumer, Consumer) else consumer.queue

@@ -14,7 +14,7 @@ from datetime import UTC
 from typing import Any, Final
 
 from raftq.backoff import Backoff
-from raftq.calls.grants import current_user
+from raftq.calls.grants import check_may_send
 from raftq.client.api import ClientOptions
 from raftq.client.client import AsyncClient, BaseClient
 from raftq.client.consuming.reconnect import Reconnector
@@ -22,7 +22,7 @@ from raftq.client.ports import SECOND_US, Outside, default_outside
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.env.clock import mocked_offset
-from raftq.errors import AccessDenied, InvalidArgument, QueueFull, RaftqError
+from raftq.errors import InvalidArgument, QueueFull, RaftqError
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.queues import FederatedQueue
@@ -30,7 +30,7 @@ from raftq.filters import FilterValue
 from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.reserved_names import SCHEDULE_HEADER, SCHEDULED_AT_HEADER
 from raftq.task_groups import together
-from raftq.text.commands import queue_command, raftq_command
+from raftq.text.commands import queue_command
 from raftq.wire import operations as ops
 from raftq.worker.logs import escape, log
 from raftq.worker.schedule import Schedule
@@ -74,17 +74,6 @@ class _FederatedScheduleClient(AsyncFederatedClient):
             await check_may_send(member, schedule.queue)
 
         await self._on_available((await self.get_queue(schedule.queue)).clusters, check)
-
-
-async def check_may_send(client: BaseClient[Any], queue: str) -> None:
-    """Check that the user may send to the queue, and has its encryption key. Raises: AccessDenied."""
-    user = await current_user(client)
-    if not user.may("send", queue):
-        raise AccessDenied(
-            f"user {user.name!r} may not send to queue {queue!r}; an administrator can run "
-            f"`{raftq_command('user grant', str(user.name), 'send', options=['--queues', queue])}`"
-        )
-    await client.producer(queue).open()
 
 
 class ScheduleSender:

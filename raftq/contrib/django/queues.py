@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from django.apps import apps
@@ -26,6 +27,8 @@ from raftq.contrib.django.declared import (
 )
 from raftq.contrib.django.options import BackendOptions
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
+from raftq.federation.client import BaseFederatedClient
+from raftq.federation.message import BlockingFederatedMessage
 from raftq.jobs.core.client_thread import ClientThread
 from raftq.jobs.core.queues import (
     OutgoingCall,
@@ -60,8 +63,11 @@ class BackendQueues:
         if timeout_max is not None:
             timeout = parse_duration(arguments.get("timeout", timeout_max), "timeout")
             arguments["timeout"] = min(timeout, timeout_max)
-        members: Any = (options.cluster_options or {}) if options.federation else None
-        self.thread = ClientThread(options.url, arguments, members)
+        federated = None
+        if options.federation:
+            arguments["cluster_options"] = options.cluster_options or {}
+            federated = partial(BaseFederatedClient, options.url, BlockingFederatedMessage)
+        self.thread = ClientThread(options.url, arguments, federated)
         # Creates queues on first use, caches their options, and sends; all async.
         self.queues = TaskQueues(self.thread.client, options, options.new_queue)
         self.results = ResultLog(self.thread.client, self.queues)

@@ -8,7 +8,6 @@ from typing import Any
 
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument
-from raftq.federation.queues import FederatedQueue
 from raftq.queue_options import OPTIONS
 from raftq.text.commands import queue_command
 
@@ -22,7 +21,7 @@ def how_to_change(queue: QueueSummary, wanted: Mapping[str, Any]) -> str:
     sentences = []
     if changes:
         commands = (f"`{command}`" for command in _commands(queue, changes))
-        where = " on each of its clusters" if isinstance(queue, FederatedQueue) else ""
+        where = " on each of its clusters" if hasattr(queue, "clusters") else ""
         sentences.append(f"Run {' and then '.join(commands)}{where}")
     if fixed := [name for name in wanted if name not in changes]:
         sentences.append(f"Only a new queue can have the wanted {', '.join(fixed)}")

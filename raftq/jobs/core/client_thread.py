@@ -16,9 +16,6 @@ from raftq.client.producing.direct import OneMessage
 from raftq.client.producing.receipts import Receipt
 from raftq.env.threads import Promise
 from raftq.errors import ConnectionFailed
-from raftq.federation.client import BaseFederatedClient
-from raftq.federation.clusters.registry import ClusterOptions
-from raftq.federation.message import BlockingFederatedMessage
 
 Result = TypeVar("Result")
 
@@ -26,22 +23,19 @@ Result = TypeVar("Result")
 class ClientThread(BaseBlockingClient[Any]):
     """Runs an async client on a background thread, and connects on first use.
 
-    With `cluster_options` it connects to a federation. Raises: InvalidArgument.
+    `federated` builds the client of a federation from the options, in place of a cluster's. Raises: InvalidArgument.
     """
 
     def __init__(
         self,
         url: str | None,
         options: dict[str, Any],
-        cluster_options: ClusterOptions | None = None,
+        federated: Callable[..., Any] | None = None,
     ) -> None:
-        if cluster_options is None:
-            super().__init__(partial(BaseClient, url, BlockingMessage, **options))
-        else:
-            options = {**options, "cluster_options": cluster_options}
-            super().__init__(partial(BaseFederatedClient, url, BlockingFederatedMessage, **options))
+        build = federated or partial(BaseClient, url, BlockingMessage)
+        super().__init__(partial(build, **options))
         announce_outages(self._inner)  # It logs a warning as soon as it has to wait.
-        self._lone_sends = DirectSendPolicy(self._inner) if cluster_options is None else None
+        self._lone_sends = DirectSendPolicy(self._inner) if federated is None else None
 
     @property
     def client(self) -> Any:

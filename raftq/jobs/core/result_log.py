@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftq.backoff import Backoff
+from raftq.calls.grants import check_may_send
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.client import tracing
 from raftq.client.borrowed_keys import borrow_key
@@ -33,7 +34,6 @@ from raftq.jobs.core.queues import TaskQueues, provide_log
 from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.text.commands import queue_command
 from raftq.worker.logs import describe, escape, log
-from raftq.worker.recurring import check_may_send
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=5.0)
 _LOG_EVERY_SECONDS: Final = 60.0
