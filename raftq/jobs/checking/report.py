@@ -1,7 +1,6 @@
 """The public `CheckReport`: the result of the pre-deploy check (`Jobs.check`, `--check`)."""
 
-from dataclasses import dataclass
-
+from raftq.deferred_dataclass import dataclass
 from raftq.jobs.core.findings import Finding
 
 
