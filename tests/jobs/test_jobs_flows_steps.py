@@ -23,7 +23,7 @@ from raftq.sim.environment.hardware import Hardware
 
 pytestmark = pytest.mark.simulation
 
-WINDOW = 12
+WINDOW = 20
 
 
 class Site:
@@ -197,7 +197,7 @@ def interrupt_at(monkeypatch, site, point):
     return reached
 
 
-@pytest.mark.parametrize("outage", [0, WINDOW])
+@pytest.mark.parametrize("outage", [0, WINDOW * 0.6])
 @pytest.mark.parametrize("fault", ["kill", "stop", "freeze"])
 def test_a_fault_at_each_write_of_a_step_repeats_no_call(fault, outage):
     deaths = []

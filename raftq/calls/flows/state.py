@@ -195,14 +195,11 @@ class FlowState:
                 self.unrecorded_since = None
                 for member in record.members:
                     self.placed.pop(member, None)
-            case Blocked():
+            case Blocked() | Waiting():
                 self.has_first_delivery |= record.is_first_delivery
                 self.problem = record.problem
-                self.blocked_since = self.blocked_since or at
-            case Waiting():
-                self.has_first_delivery |= record.is_first_delivery
-                self.problem = record.problem
-                self.blocked_since = None
+                is_blocked = isinstance(record, Blocked)
+                self.blocked_since = (self.blocked_since or at) if is_blocked else None
             case Unrecorded():
                 self.unrecorded_since = at
             case Died():

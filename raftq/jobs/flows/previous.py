@@ -18,7 +18,7 @@ from raftq.client.results import MessageStatus
 from raftq.client.single_flight import SingleFlight
 from raftq.errors import JobNotFound
 from raftq.jobs.flows.endings import NO_RECORD
-from raftq.jobs.job import Job, JobOf, JobTracker
+from raftq.jobs.job import Job, JobTracker
 from raftq.jobs.outcomes import FinishedJob, decode_outcome
 from raftq.limits import MIB
 
@@ -28,7 +28,7 @@ _CACHED_BYTES_MAX: Final = 32 * MIB
 _BYTES_PER_JOB: Final = 600
 """About what a job's objects take, without its result."""
 
-FindJob = Callable[[str], Awaitable[JobTracker]]
+JobOfRecord = Callable[[bytes], Job[Any]]
 
 
 class EndedJob:
@@ -37,7 +37,7 @@ class EndedJob:
     has_ended = True
     keeps_result = True
 
-    def __init__(self, record: bytes, find: FindJob) -> None:
+    def __init__(self, record: bytes, find: Callable[[str], Awaitable[JobTracker]]) -> None:
         outcome = decode_outcome(record)
         self.id = outcome.id
         self.task_name = outcome.task
@@ -77,16 +77,15 @@ class _CachedStep(NamedTuple):
 class PreviousSteps:
     """Reads the steps of an application's flows, and caches the wide ones that were used last."""
 
-    def __init__(self, client: BaseClient[Any], journal: str, find: FindJob) -> None:
+    def __init__(self, client: BaseClient[Any], journal: str) -> None:
         self._client = client
         self._journal = journal
-        self._find = find
         self._reads = SingleFlight[_CachedStep]()
         self._cached: dict[tuple[str, int], _CachedStep] = {}
         """The least recently used is first."""
         self._bytes = 0
 
-    async def jobs_before(self, flow: InFlow, job_of: JobOf) -> list[Job[Any]]:
+    async def jobs_before(self, flow: InFlow, job_of: JobOfRecord) -> list[Job[Any]]:
         """Return the jobs of the step before this one. Callers share the list. Raises: RaftqError."""
         key = flow["id"], flow["step"]
         step = self._cached.get(key)
@@ -105,13 +104,13 @@ class PreviousSteps:
         token, step = JobId.parse(flow["id"]).token, flow["step"] - 1
         return await read_results(self._client, self._journal, token, step, only_last=only_last)
 
-    async def _load(self, flow: InFlow, job_of: JobOf) -> _CachedStep:
+    async def _load(self, flow: InFlow, job_of: JobOfRecord) -> _CachedStep:
         results, last_stored = await self._read(flow)
         if not results:  # No step is empty.
             raise JobNotFound(
                 f"the flow {flow['id']} has ended, and raftq no longer has its journal"
             )
-        jobs = [job_of(EndedJob(result, self._find)) for result in results]
+        jobs = [job_of(result) for result in results]
         return _CachedStep(jobs, last_stored, sum(map(len, results)) + len(jobs) * _BYTES_PER_JOB)
 
     def _remember(self, key: tuple[str, int], step: _CachedStep) -> None:
