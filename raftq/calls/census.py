@@ -31,6 +31,8 @@ _FAILING_SECONDS: Final = 3.0
 _BACKLOG_SECONDS: Final = 1.5
 _SUCCESSES_MAX: Final = 1_000
 """The count of a task ends after this many, which leaves time to find the rare tasks."""
+_CHECKED_MAX: Final = 200
+"""The records of this many acknowledged jobs are read, over all queues. The others count as successes."""
 _FINISHED_FOREIGN_MAX: Final = 500
 """A queue's search for successes ends after this many messages if none is a job.
 
@@ -53,7 +55,7 @@ class CommonError:
 
 @dataclass(slots=True)
 class TaskCount:
-    """The jobs of one task in one queue, by state."""
+    """The jobs with one `SeenJob.name` in one queue, by state."""
 
     queue: str
     task: str
@@ -121,7 +123,7 @@ class JobCensus:
         in_use = sorted(filter(may_hold_messages, queues), key=_trouble, reverse=True)
         self.coverage = {stats.name: QueueCoverage(stats) for stats in in_use}
         self.successes = {
-            stats.name: SuccessSearch(scan, stats.name, reads_records=False)
+            stats.name: SuccessSearch(scan, stats.name, checked_max=_CHECKED_MAX // len(queues))
             for stats in sorted(queues, key=_search_order)
             if may_have_successes(stats)
         }
@@ -199,7 +201,7 @@ class JobCensus:
                         self._add(found.jobs.pop())
 
     def _add(self, job: SeenJob) -> TaskCount:
-        key = job.place.queue, job.call.task
+        key = job.place.queue, job.name
         if key not in self.tasks:
             self.tasks[key] = TaskCount(*key)
         self.tasks[key].add(job)

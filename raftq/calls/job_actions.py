@@ -65,6 +65,8 @@ class RetryOrCancel:
     """The jobs that were selected."""
     seen_tasks: set[str] = field(default_factory=set)
     """The tasks of all the jobs that were examined, selected or not."""
+    flows: dict[str, str] = field(default_factory=dict)
+    """The flows whose jobs were retried without them: by id, the queue of one of those jobs."""
 
     async def change_all(self, selection: JobSelection) -> None:
         """Scan the queue, and apply the action to every selected job."""
@@ -163,6 +165,8 @@ class RetryOrCancel:
         for job in accepted:
             by_queues[job.place.queue, job.dead_letter_queue].append(job)
             self.by_task[job.call.task] += 1
+            if job.call.flow and self.action == "retry" and not self.dry_run:
+                self.flows[job.call.flow["id"]] = job.place.queue
         new_ids: dict[JobId, JobId] = {}
         for (queue, dead_letter_queue), chosen in by_queues.items():
             for start in range(0, len(chosen), _CHANGED_TOGETHER):

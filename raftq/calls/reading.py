@@ -7,13 +7,14 @@ Celery message, only the task's name is read.
 import json
 import re
 from contextlib import suppress
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
 from raftq.calls.decoding import abridged, decode_record, is_large
 from raftq.calls.format import Call, MalformedTask, decode
 from raftq.endings import DELIVERY_LIMIT, REJECTED
+from raftq.flow_queues import holds_flows
 from raftq.limits import MAX_DECODED_VALUES, MAX_SHOWN_NAME
 
 ATTEMPTS_SPENT: Final = "attempts spent"
@@ -32,6 +33,20 @@ class _CeleryHead(msgspec.Struct):
 
     headers: _CeleryHeaders
     delivery_info: msgspec.Raw
+
+
+class _PlannedCall(msgspec.Struct):
+    body: str
+
+
+class _Plan(msgspec.Struct):
+    calls: Annotated[list[_PlannedCall], msgspec.Meta(min_length=1)]
+
+
+class _FlowBody(msgspec.Struct):
+    """What a flow's name needs of its message, which `flows.plan` defines."""
+
+    plan: _Plan
 
 
 _CELERY_HEAD: Final = msgspec.json.Decoder(_CeleryHead)
@@ -78,6 +93,17 @@ def task_name(body: bytes) -> str | None:
         return name
     call = call_in(body)
     return None if call is None else call.task
+
+
+def job_name(call: Call, queue: str, body: bytes) -> str:
+    """Return what the dashboard calls a job. All flows have one task, so their plans must tell them apart."""
+    if holds_flows(queue):
+        with suppress(ValueError, RecursionError):
+            calls = msgspec.json.decode(body, type=_FlowBody).plan.calls
+            ends = [call_in(each.body.encode()) for each in (calls[0], calls[-1])]
+            if tasks := dict.fromkeys(f"{each.task:.90}" for each in ends if each):
+                return "flow " + " → ".join(tasks)
+    return call.task
 
 
 def listed_task(body: bytes) -> str | None:

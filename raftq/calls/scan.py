@@ -23,10 +23,12 @@ from raftq.calls.seen import (
     in_own_queue,
     origin_of,
 )
+from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.message import detach
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage, WalkStep
 from raftq.client.options import OFFSET_MAX
+from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.endings import FILTERED
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
 from raftq.flow_queues import holds_flows
@@ -60,7 +62,10 @@ class ScanStep(NamedTuple):
 
 
 class JobSelection(NamedTuple):
-    """Selects jobs of a queue, including those in its dead-letter queue. A `task` of None means all."""
+    """Selects jobs of a queue, including those in its dead-letter queue. A `task` of None means all.
+
+    The `name` of some flows selects them in place of their task.
+    """
 
     queue: str
     task: str | None
@@ -68,7 +73,8 @@ class JobSelection(NamedTuple):
 
     def has(self, job: SeenJob) -> bool:
         is_of_queue = self.queue in {job.place.queue, job.dead_letter_queue}
-        return is_of_queue and self.task in {None, job.call.task} and job.state in self.states
+        is_of_task = self.task in {None, job.call.task} or self.task == job.name
+        return is_of_queue and is_of_task and job.state in self.states
 
 
 class ListingCursor(NamedTuple):
@@ -130,15 +136,31 @@ class JobScan:
         self._targets: dict[str, str | None] = {}
         self._member_errors: dict[str, MemberErrors] = {}
 
-    async def legs(self, queue: str, states: Collection[str]) -> list[ScanLeg]:
-        """Return the legs that find all of a queue's jobs in these states."""
+    async def legs(
+        self,
+        queue: str,
+        states: Collection[str],
+        *,
+        stats: QueueStats | None = None,
+        unordered_max: int = 0,
+    ) -> list[ScanLeg]:
+        """Return the legs that find all of a queue's jobs in these states. Its `stats` save a request.
+
+        A queue with at most `unordered_max` messages has no backlog to skip, so one pass finds them all.
+        """
         own = await MessageWalker.open(self.client, queue)
-        if "dead" not in states:
-            return legs_of(own, states)
-        [stats] = await self.client.queue_stats(queue)
-        if stats.dead_letter_sources:  # Its ready messages are the dead jobs of others.
-            states = {*states, "ready"}
-        return await self.forwarded_legs(queue) + legs_of(own, states)
+        if stats is None:
+            [stats] = await self.client.queue_stats(queue)
+        self._targets[queue] = stats.dead_letter_queue
+        legs = []
+        if "dead" in states:
+            legs = await self.forwarded_legs(queue)
+            if stats.dead_letter_sources:  # Its ready messages are the dead jobs of others.
+                states = {*states, "ready"}
+        counts = stats.subscriptions.get(DEFAULT_SUBSCRIPTION)
+        if counts and 0 < counts.depth + counts.dead <= unordered_max:
+            return legs + [ScanLeg(own, partition, states) for partition in range(own.partitions)]
+        return legs + legs_of(own, states)
 
     async def forwarded_legs(self, queue: str) -> list[ScanLeg]:
         """Return the legs through the queue's dead-letter queue, if it has one."""

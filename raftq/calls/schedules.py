@@ -27,15 +27,16 @@ from raftq.calls.notes import (
 )
 from raftq.calls.ownership import by_name, owner_of
 from raftq.calls.reading import call_in
+from raftq.calls.records import ResultLogs, state_at
 from raftq.calls.scan import JobScan
-from raftq.calls.seen import SeenJob, in_own_queue, origin_of
+from raftq.calls.seen import MessageLocation, SeenJob, in_own_queue, origin_of
 from raftq.calls.timing import Timing
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.message import detach
 from raftq.client.message_walk import MessageStateRange, MessageWalker
 from raftq.client.ports import SECOND_US
-from raftq.client.results import QueueSummary
+from raftq.client.results import MessageStatus, QueueSummary
 from raftq.endings import REPEATED
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.limits import MAX_SHOWN_NAME, MIB
@@ -156,6 +157,7 @@ class ScheduleSearch:
         self._limit = limit
         self._client = client
         self._finder = JobFinder(client)
+        self._results = ResultLogs(client)
         self._found: dict[tuple[str, str], SeenSchedule] = {}
 
     @property
@@ -200,6 +202,23 @@ class ScheduleSearch:
             with suppress(RaftqError):
                 if job := await self._finder.at_id(JobId.parse(tick.job_id)):
                     schedule.last_tick = _last_tick(job)
+        await self._check_success(schedule)
+
+    async def _check_success(self, schedule: SeenSchedule) -> None:
+        """Correct a last tick that was acknowledged, if its record shows no success."""
+        tick = schedule.last_tick
+        with suppress(RaftqError):
+            if (
+                tick
+                and tick.state == "succeeded"
+                and await self._results.may_read(schedule.note.queue)
+            ):
+                queue, partition, offset, token = JobId.parse(tick.job_id)
+                records, _ = await self._results.read(queue, token, token)
+                place = MessageLocation(queue, partition, offset)
+                state = state_at(place, MessageStatus("acked"), records, None)
+                error = state.record.error if state.record and state.name == "dead" else ""
+                schedule.last_tick = tick._replace(state=state.name, error=error)
 
     async def read_newest_ticks(self, queues: Iterable[str]) -> None:
         """Add what the newest messages of these queues tell."""
@@ -213,6 +232,7 @@ class ScheduleSearch:
                 seen = await JobScan(self._client).job_in(job.held._replace(detail=detail))
                 if seen is not None and detail.reason != REPEATED:  # Not dropped as a duplicate.
                     self._add_tick(name, seen)
+                    await self._check_success(self._found[seen.place.queue, name])
         except RaftqError as error:
             self.problems.append(f"the newest ticks of {queue!r} cannot be read: {error}")
 

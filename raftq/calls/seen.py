@@ -12,14 +12,15 @@ from raftq.calls.format import Call, call_id_at
 from raftq.calls.ids import JobId
 from raftq.calls.job_state import state_of
 from raftq.calls.log_names import is_application_log
-from raftq.calls.reading import call_in, cause_of_death
+from raftq.calls.reading import call_in, cause_of_death, job_name
 from raftq.calls.value_limits import NestedTooDeeply, check_values
 from raftq.client.message import BaseMessage
-from raftq.client.message_walk import MessageStateRange, WalkedMessage
+from raftq.client.message_walk import MessageHolder, MessageStateRange, WalkedMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION, Attempt, DeadLetter
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.failures import UNKNOWN_TASK, failures_before_death, is_failure, is_given_up
+from raftq.flow_queues import holds_flows
 from raftq.limits import MAX_QUEUE_NAME, MAX_REASON_BYTES, MAX_SHOWN_NESTING
 from raftq.reserved_names import DEAD_HEADER_PREFIX
 
@@ -65,9 +66,19 @@ class SeenJob(NamedTuple):
         return JobId.at(self.call, self.call_id, queue=queue, partition=partition, offset=offset)
 
     @property
+    def name(self) -> str:
+        """Its task, or for a flow the tasks with which it begins and ends."""
+        return job_name(self.call, self.place.queue, self.held.message.body)
+
+    @property
     def state(self) -> str:
         """Its state as far as its queue knows it. `ResultLogs.state_of` adds its records."""
         return state_of(self.detail)
+
+    @property
+    def holder(self) -> MessageHolder | None:
+        """The worker that runs it. A flow passes between workers, so its last delivery is not its start."""
+        return None if holds_flows(self.place.queue) else self.detail.holder
 
     @property
     def dead_letter_queue(self) -> str | None:

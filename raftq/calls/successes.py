@@ -8,6 +8,7 @@ Rules:
 """
 
 import math
+import sys
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
@@ -16,7 +17,7 @@ from itertools import accumulate
 from typing import Final, Generic, Protocol, TypeVar
 
 from raftq.calls.decoding import decoded_bytes
-from raftq.calls.reading import call_in
+from raftq.calls.reading import call_in, job_name
 from raftq.calls.scan import JobScan
 from raftq.calls.seen import MessageLocation, SeenJob
 from raftq.client.browse import PAGE_BYTES
@@ -64,7 +65,7 @@ class SuccessSearch:
     """Searches one queue for successes. It stays valid if it is cancelled, and its methods raise `RaftqError`.
 
     `ends` continues an earlier search: by partition, it has the offset below which to look.
-    `reads_records` costs requests for each acknowledged job, in an application that has a log of results.
+    The records of the newest `checked_max` acknowledged jobs are read, which costs requests for each.
     """
 
     def __init__(
@@ -74,7 +75,7 @@ class SuccessSearch:
         task: str | None = None,
         ends: Mapping[int, int] | None = None,
         *,
-        reads_records: bool = True,
+        checked_max: int = sys.maxsize,
     ) -> None:
         self.queue = queue
         self.examined = 0
@@ -87,7 +88,7 @@ class SuccessSearch:
         self.ends = dict(ends or {})
         self._scan = scan
         self._task = task
-        self._reads_records = reads_records
+        self._checks_left = checked_max
         self._unread: list[_UnreadOffsets] | None = None
 
     @property
@@ -169,8 +170,10 @@ class SuccessSearch:
     async def _confirmed(self, acknowledged: list[SeenJob]) -> list[SeenJob]:
         """Leave out the jobs whose records show that they were acknowledged without a success."""
         results = self._scan.results
-        if not (acknowledged and self._reads_records and await results.may_read(self.queue)):
+        checked = acknowledged[::-1][: self._checks_left]
+        if not checked or not await results.may_read(self.queue):
             return acknowledged
+        self._checks_left -= len(checked)
         others = set()
 
         async def check(job: SeenJob) -> None:
@@ -178,7 +181,7 @@ class SuccessSearch:
             if state.name != "succeeded":
                 others.add(job.place)
 
-        await at_most(_READS_AT_ONCE, map(check, acknowledged))
+        await at_most(_READS_AT_ONCE, map(check, checked))
         return [job for job in acknowledged if job.place not in others]
 
     def _is_wanted(self, held: WalkedMessage) -> bool:
@@ -186,7 +189,8 @@ class SuccessSearch:
         if call is None:
             return False
         self.seen_tasks.add(call.task)
-        return self._task in {None, call.task} and call.task not in self.unwanted_tasks
+        name = job_name(call, self.queue, held.message.body)
+        return self._task in {None, call.task, name} and name not in self.unwanted_tasks
 
 
 def _last(rows: list[MessageStateRange], count: int) -> list[MessageStateRange]:

@@ -54,8 +54,15 @@ _NEARBY_OFFSETS: Final = 100
 Choice = Callable[[BaseMessage], bool]
 
 
+class MessageHolder(NamedTuple):
+    """The consumer that has a message in flight, by the name that it reports, and since when in seconds."""
+
+    name: str
+    since: float
+
+
 class MessageStateRange(NamedTuple):
-    """The state of the messages [start, stop), as in a `MessageStatus`. Only `detail_at` gives `attempts`."""
+    """The state of the messages [start, stop), as in a `MessageStatus`. Only `detail_at` gives the last two."""
 
     start: int
     stop: int
@@ -66,6 +73,7 @@ class MessageStateRange(NamedTuple):
     reason: str = ""
     error: str = ""
     attempts: tuple[Attempt, ...] = ()
+    holder: MessageHolder | None = None
 
 
 class WalkedMessage(NamedTuple):
@@ -196,7 +204,11 @@ class MessageWalker:
             Attempt(delivery, session, began / SECOND_US, ended / SECOND_US, outcome, error)
             for delivery, session, began, ended, outcome, error in reply["attempts"]
         )
-        return MessageStateRange(*reply["ranges"][0], attempts)
+        holder = None
+        if "holder" in reply:  # A leader of 0.8.0 or older does not tell.
+            name, since = reply["holder"]
+            holder = MessageHolder(name, since / SECOND_US)
+        return MessageStateRange(*reply["ranges"][0], attempts, holder)
 
     async def retained(self, partition: int, *, since: float = 0.0) -> range:
         """Return the offsets that the log has, and that were stored from the time `since` on."""

@@ -42,7 +42,6 @@ from raftq.server.admin import (
     growth,
     keys,
     log_lease_operations,
-    message_details,
     message_states,
     message_status,
     messages,
@@ -58,6 +57,7 @@ from raftq.server.admin.describe import DescribeOperation
 from raftq.server.admin.group_description import GroupDescription
 from raftq.server.admin.join import JoinOperation
 from raftq.server.admin.log_export import LogExport
+from raftq.server.admin.message_details import MessageDetailsOperation
 from raftq.server.admin.partition_export import PartitionExport
 from raftq.server.admin.partition_import import PartitionImport
 from raftq.server.admin.partition_moves import PartitionMoveOperations
@@ -144,7 +144,6 @@ _HANDLER_MODULES = (
     imported,
     keys,
     log_lease_operations,
-    message_details,
     message_states,
     message_status,
     messages,
@@ -360,6 +359,7 @@ class Node:
         add(AbandonOperation(controller, search))
         self.join = add(JoinOperation(context, router, members))
         add(DescribeOperation(stats))
+        add(MessageDetailsOperation(stats))
         add(
             GroupDescription(
                 stats,

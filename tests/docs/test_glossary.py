@@ -1,4 +1,4 @@
-"""Goal: the glossary's table of job states is complete and true.
+"""Goal: the table of job states, to which the glossary points, is complete and true.
 
 Method: the function that names a job's state for the tools is given every state that Python
 reports, with and without a failure, an error and a cancellation. Its results must be the table's rows.
@@ -14,12 +14,12 @@ from raftq.client.held import MessageStateRange
 from raftq.client.results import MessageState
 from raftq.endings import CANCELLED
 
-GLOSSARY = Path(__file__).resolve().parents[2] / "docs" / "GLOSSARY.md"
+REFERENCE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "job-views.md"
 
 
 def documented_pairs():
     """Return each pair of a state in the tools and one in Python that the table allows."""
-    _, _, section = GLOSSARY.read_text("utf-8").partition("\n## Job states\n")
+    section = REFERENCE.read_text("utf-8").partition("\n## States\n")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| `(\w+)` \| (.+?) \|", section, re.MULTILINE)
     return {(shown, state) for shown, cell in rows for state in re.findall(r"`(\w+)`", cell)}
 

@@ -2,11 +2,13 @@
 
 import asyncio
 import json
+import os
 import re
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
-from urllib.parse import unquote
+from urllib.parse import unquote, urlencode
 from uuid import uuid4
 
 import pytest
@@ -300,3 +302,83 @@ def test_a_long_chain_has_few_rows_that_cover_every_step(done):
     assert [step for row in rows for step in row.steps] == steps
     assert all(step.state == row.state for row in rows for step in row.steps)
     assert max(len(row.tasks) for row in rows) < 50
+
+
+def test_a_flow_is_named_by_its_tasks_and_its_buttons_reach_only_such_flows(album):
+    album.broken.add(1)
+    job = album.start()
+    with album.jobs.flow() as other:
+        other.add(album.jobs.resize, 1)
+    with album.working():
+        wait_for_death(job)
+        wait_for_death(other.job)
+    visitor, name = album.site.visitor, "flow resize → publish"
+    overview = visitor.read(f"/ui/jobs?queue={album.flows}")
+    assert f"{name} {album.flows}" in overview
+    assert f"flow resize {album.flows}" in overview
+    assert name in album.page(job.id)
+    listed = visitor.read(f"/ui/jobs/list?{urlencode({'queue': album.flows, 'task': name})}")
+    assert listed.count("(4 calls in 2 steps") == 1
+    assert "(1 call in" not in listed
+    visitor.do("/ui/jobs/retry", queue=album.flows, task=name)
+    assert (job.status().state, other.job.status().state) == ("ready", "dead")
+
+
+def test_a_flow_links_to_its_running_job_which_shows_its_start_and_worker(album):
+    album.slow.add(2)
+    began, job = time.time(), album.start()
+    with album.working():
+        until(
+            lambda: (
+                len(album.runs) == 3 and album.shown(job.id)["flow"]["steps"][0]["succeeded"] == 2
+            )
+        )
+        markup = album.site.visitor.get(f"/ui/jobs/job?id={job.id}").text
+        [member] = re.findall(r'job\?id=(.*?)"', markup.partition('id="unfinished-members"')[2])
+        assert f"running: {member}  resize" in album.run("show", job.id).stdout
+        shown = album.shown(member)
+        assert (shown["state"], shown["args"]) == ("running", [2])
+        assert began - 1 < shown["started_at"] < time.time() + 1
+        assert str(os.getpid()) in shown["worker"]
+        assert f"worker: {shown['worker']}" in album.run("show", member).stdout
+        assert re.search(f"Started .* ago Worker {re.escape(shown['worker'])}", album.page(member))
+        listed = album.site.visitor.read(f"/ui/jobs/list?queue={album.prefix}default")
+        assert f"ago on {shown['worker']}" in listed
+        album.gate.set()
+        job.result(60)
+    assert album.shown(member)["worker"] is None
+
+
+@pytest.mark.parametrize("way", ["text", "json", "button", "all"])
+def test_the_retry_of_a_member_says_that_its_flow_needs_one_too(album, way):
+    album.broken.add(1)
+    job = album.start()
+    with album.working():
+        wait_for_death(job)
+    [member] = [each["id"] for each in album.shown(job.id)["flow"]["failed"]]
+    visitor, advice = album.site.visitor, "goes on only if it is retried too"
+    if way == "text":
+        assert f"{advice}: `raftq job retry {job.id}" in album.run("retry", member).stdout
+    elif way == "json":
+        [flow] = json.loads(album.run("retry", member, "--json").stdout)["flows"]
+        assert (flow["id"], flow["needs_retry"]) == (job.id, True)
+    elif way == "button":
+        assert advice in visitor.read(visitor.do("/ui/jobs/job/retry", id=member))
+    else:
+        page = visitor.do("/ui/jobs/retry", queue=f"{album.prefix}default", task="resize")
+        assert advice in visitor.read(page)
+
+
+def test_the_front_page_lists_raftqs_own_queues_only_on_request_or_in_trouble(album):
+    def listed(query=""):
+        pages = "".join(album.site.visitor.pages(f"/ui{query}"))
+        return set(re.findall(f"<b>{re.escape(album.prefix)}(.*?)</b>", pages))
+
+    with album.working():
+        album.start().result(60)
+    assert listed() == {"default"}
+    assert listed("?own=1") == listed(f"?q={album.prefix}") >= {"raftq-flows", "raftq-journal"}
+    album.broken.add(1)
+    with album.working():
+        wait_for_death(album.start())
+    until(lambda: listed() == {"default", "raftq-flows"})

@@ -22,6 +22,7 @@ import raftq
 from raftq.batch.returned import marker_for
 from raftq.cli.main import app
 from raftq.cli.messages import job_list
+from raftq.client.message_walk import MessageWalker
 from raftq.jobs import Jobs, current
 from raftq.reserved_names import RETURNED_HEADER
 
@@ -410,3 +411,69 @@ def test_a_waiting_job_is_aborted_and_a_finished_one_has_succeeded(shop):
     assert "The job is aborted" in visitor.read(visitor.do("/ui/jobs/job/abort", id=waiting.id))
     assert "has ended before" in visitor.read(visitor.do("/ui/jobs/job/abort", id=done.id))
     assert "its state is succeeded" in shop.run("abort", done.id).output
+
+
+@contextmanager
+def at_most_once(message):
+    message.ack()
+    yield
+
+
+def test_a_job_that_fails_after_an_early_ack_is_dead_in_every_view(shop):
+    jobs = shop.jobs(middleware=[at_most_once])
+    divide = jobs.task(name="divide", keep_result=True)(lambda by: 6 // by)
+    good, bad = divide.enqueue(2), divide.enqueue(0)
+    jobs.worker(burst=True).run()
+    assert (good.status().state, bad.status().state) == ("acked", "dead")
+    [shown] = shop.rows("show", bad.id)
+    assert (shown["state"], shown["cause"]) == ("dead", "acknowledged early")
+    assert shown["error"] == bad.status().error
+    assert "ZeroDivisionError" in shown["traceback"]
+    assert "State dead acknowledged early" in shop.page(bad)
+    assert [row["id"] for row in shop.successes()] == [good.id]
+    listed = shop.site.visitor.read(f"/ui/jobs/list?queue={shop.queue}&state=succeeded")
+    assert "Succeeded 1 " in shop.overview()
+    assert ("divide(2)" in listed, "divide(0)" in listed) == (True, False)
+
+
+def test_a_sender_without_a_grant_on_the_results_still_gets_a_status(shop):
+    jobs = shop.jobs()
+    jobs.task(name="add", keep_result=True)(lambda: 3).enqueue()
+    sender = shop.jobs(token=shop.user(["send"], shop.queue))
+    job = sender.task(name="add", keep_result=True)(lambda: 3).enqueue()
+    jobs.worker(burst=True).run()
+    assert job.status().state == "acked"
+
+
+def test_a_tick_that_fails_after_an_early_ack_is_dead(shop):
+    jobs = shop.jobs(middleware=[at_most_once])
+    jobs.task(name="divide", every="1d", catch_up="2d", keep_result=True)(lambda: 1 // 0)
+
+    def last_tick():
+        return next((row["last_tick"] for row in shop.rows("schedules")), None) or {}
+
+    worker = jobs.worker()
+    with ThreadPoolExecutor() as threads:
+        threads.submit(worker.run)
+        try:
+            until(lambda: last_tick().get("state") == "dead")
+        finally:
+            worker.stop()
+    assert last_tick()["error"].startswith("ZeroDivisionError")
+
+
+def test_a_list_passes_once_over_a_small_queue_and_begins_with_the_failing_jobs(shop, monkeypatch):
+    jobs = shop.jobs()
+    fail = jobs.task(name="fail", backoff="1h", reject_on=ZeroDivisionError)(lambda by: 1 / by)
+    sent = [fail.using(delay="1h").enqueue(1), fail.enqueue("text"), fail.enqueue(0)]
+    jobs.worker(burst=True).run()
+    passes, walk = [], MessageWalker.walk
+
+    def counted_walk(messages, partition, *others, **options):
+        passes.append(partition)
+        return walk(messages, partition, *others, **options)
+
+    monkeypatch.setattr(MessageWalker, "walk", counted_walk)
+    assert [row["id"] for row in shop.rows("list", shop.queue)] == [job.id for job in sent[::-1]]
+    assert len(passes) == len(set(passes))
+    assert [row["state"] for row in shop.rows("list", "--limit", "1")] == ["dead"]

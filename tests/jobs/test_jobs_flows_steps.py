@@ -334,7 +334,7 @@ def test_the_advice_after_a_members_retry_follows_its_flow():
         [member] = (await FlowJournal.open(site.client, JobId.parse(job.id))).state.death.failed
         seen = (await find_job(site.client, member.id, None)).seen
         seen.call.flow.update(claim)
-        return await advise_on_flows(site.client, [seen, seen])
+        return await advise_on_flows(site.client, {seen.call.flow["id"]: seen.place.queue})
 
     with simulated() as site:
         job = site.flow([("step", -1)], [("step", 2)])

@@ -1,6 +1,6 @@
 """Says what a flow (a workflow) still needs after a tool has retried some of its jobs, and not the flow itself."""
 
-from collections.abc import Iterable
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -9,7 +9,7 @@ from raftq.calls.grants import current_user
 from raftq.calls.ids import JobId
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.calls.ownership import OwnerLookup
-from raftq.calls.seen import WAITING, SeenJob
+from raftq.calls.seen import WAITING
 from raftq.client.client import AsyncClient
 from raftq.errors import JobNotFound, RaftqError
 from raftq.flow_queues import holds_flows
@@ -38,9 +38,8 @@ class FlowAdvice(NamedTuple):
         return f"the flow {self.flow} {self.need}"
 
 
-async def advise_on_flows(client: AsyncClient, retried: Iterable[SeenJob]) -> list[FlowAdvice]:
-    """Return the advice for each flow that has sent some of these jobs. It raises no `RaftqError`."""
-    queues = {job.call.flow["id"]: job.place.queue for job in retried if job.call.flow}
+async def advise_on_flows(client: AsyncClient, queues: Mapping[str, str]) -> list[FlowAdvice]:
+    """Return the advice for each flow. `queues` has that of a retried job by its flow's id. It raises no `RaftqError`."""
     finder, owners = JobFinder(client), OwnerLookup(client)
     advice: list[FlowAdvice] = []
     for text, queue in queues.items():

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import field
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from raftq.calls.flows.journal import FlowJournal
 from raftq.calls.flows.members import members_of, statuses_of
@@ -16,6 +16,7 @@ from raftq.calls.flows.plan import FlowPlan, NewerPlan, decode_plan, is_flow
 from raftq.calls.flows.state import FailedMember, FlowState
 from raftq.calls.format import MalformedTask
 from raftq.calls.ids import JobId
+from raftq.calls.job_state import state_of
 from raftq.calls.progress import Progress
 from raftq.calls.seen import SeenJob, arguments_text
 from raftq.client.administration.message_status import UNFINISHED
@@ -28,7 +29,7 @@ from raftq.text.plurals import counted
 
 StepState = Literal["pending", "running", "succeeded", "failed", "aborted", "unknown"]
 
-_FAILED_MAX: Final = 20
+_MEMBERS_MAX: Final = 20
 _ROWS_MAX: Final = 20
 """A longer flow shows only the steps around the present one, so that it fits a screen."""
 _ROWS_BEFORE: Final = 3
@@ -82,6 +83,14 @@ class StepRow:
         )
 
 
+class UnfinishedMember(NamedTuple):
+    """A job of a flow that waits or runs."""
+
+    id: str
+    task: str
+    state: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FlowOverview:
     """What the tools show of a flow."""
@@ -91,6 +100,8 @@ class FlowOverview:
     """The name of the task that is called if the flow fails."""
     failed: list[FailedMember] = field(default_factory=list)
     """The first few of the failed members."""
+    unfinished: list[UnfinishedMember] = field(default_factory=list)
+    """The first few of the members that are sent and have not ended, the running ones first."""
     problem: str = ""
     """Why the present step is not sent."""
     is_aborted: bool = False
@@ -155,6 +166,8 @@ async def read_overview(
         acknowledged = set(state.death.acknowledged) - state.succeeded
         statuses |= dict.fromkeys(acknowledged, MessageStatus("dead"))
     failing = [each for each in members if _has_failed(statuses[each.number], state)]
+    unfinished = [each for each in members if statuses[each.number].state in UNFINISHED]
+    unfinished.sort(key=lambda each: statuses[each.number].state != "in_flight")
     recorded = {each.id: each for each in state.death.failed} if state.death else {}
     failed = [
         recorded.get(str(member.id))
@@ -164,13 +177,19 @@ async def read_overview(
             reason=statuses[member.number].reason,
             error=statuses[member.number].error,
         )
-        for member in failing[:_FAILED_MAX]
+        for member in failing[:_MEMBERS_MAX]
     ]
     return FlowOverview(
         steps=[
             _step(plan, index + 1, step, state, statuses) for index, step in enumerate(plan.steps)
         ],
-        failed=failed or list(recorded.values())[:_FAILED_MAX],
+        failed=failed or list(recorded.values())[:_MEMBERS_MAX],
+        unfinished=[
+            UnfinishedMember(
+                str(each.id), each.planned.abridged_call.task, state_of(statuses[each.number])
+            )
+            for each in unfinished[:_MEMBERS_MAX]
+        ],
         on_failure=_on_failure_of(plan),
         problem=state.problem,
         is_aborted=state.is_aborted,

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 
 import typer
 
+from raftq.calls.flows.advice import FlowAdvice, advise_on_flows
 from raftq.calls.job_actions import ACTS_ON, Action, RetryOrCancel
 from raftq.calls.resolving import find_job
 from raftq.calls.scan import JobSelection
@@ -31,6 +32,7 @@ from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.text.plurals import counted
 
+_FLOWS_SHOWN: Final = 10
 _DONE: Final = {"retry": "retried", "cancel": "cancelled"}
 
 
@@ -106,6 +108,7 @@ def _change_jobs(
     """Retry or cancel the `chosen` jobs, and print which were changed and which were not."""
     skipped: dict[str, str] = {}
     new_ids: dict[str, str] = {}
+    flows: list[FlowAdvice] = []
 
     async def change_named(changer: RetryOrCancel, texts: list[str]) -> None:
         """Change the jobs with these ids. All are looked up first, so that a wrong id changes nothing."""
@@ -131,22 +134,29 @@ def _change_jobs(
             if changer.changed:
                 print_warning(f"{_summary(changer)} before this error", as_json=as_json)
             raise
+        flows.extend(await advise_on_flows(client, changer.flows))
         return changer
 
     changer = with_client(servers, change)
     if isinstance(chosen, JobSelection):
         suggest_task(chosen.task, changer.seen_tasks, as_json=as_json)
     if as_json:
-        counts = {
+        counts: dict[str, object] = {
             _DONE[action]: changer.changed,
             "missed": changer.missed,
             "kept": changer.kept.total(),  # Dead jobs that no worker would get, or begun flows.
             "kept_by_reason": changer.kept,
             "by_task": changer.by_task,
         }
+        if flows:
+            counts["flows"] = [
+                {"id": each.flow, "needs_retry": each.needs_retry, "note": str(each)}
+                for each in flows
+            ]
         print_json({**counts, "skipped": skipped, "new_ids": new_ids, "dry_run": dry_run})
     else:
         _print_result(changer, skipped, new_ids)
+        _print_flows(flows, servers)
     dead_jobs = changer.changed + changer.kept.total()
     if action == "retry" and (command := _run_command(servers, chosen, skipped, dead_jobs)):
         advice = f"only dead jobs are retried; to run waiting ones now, use `{command}`"
@@ -194,6 +204,16 @@ def _print_result(changer: RetryOrCancel, skipped: dict[str, str], new_ids: dict
     if action == "cancel" and "dead" in skipped.values():
         print_text(
             "a dead job does not run again; `raftq dead purge` discards all those of a queue"
+        )
+
+
+def _print_flows(flows: list[FlowAdvice], servers: ServerOptions) -> None:
+    for each in flows[:_FLOWS_SHOWN]:
+        command = suggested(servers, "job retry", each.flow)
+        print_text(f"{each}: `{command}`" if each.needs_retry else str(each))
+    if others := len(flows[_FLOWS_SHOWN:]):
+        print_text(
+            f"{counted(others, 'more flow')} may need a retry; `raftq job list` shows dead ones"
         )
 
 

@@ -42,6 +42,9 @@ SEARCHED_MAX: Final = 500_000
 """Succeeded jobs are looked for among this many of a queue's finished messages."""
 _PAGE_BYTES: Final = 16 * MIB
 """Unfinished jobs are turned into rows once their messages take this much memory."""
+_UNORDERED_MAX: Final = 500
+"""A leader lists the states of this many messages in one response."""
+_RANKS: Final = {"dead": 0, "retrying": 1, "running": 2}
 
 
 def list_jobs(
@@ -141,7 +144,9 @@ class _JobList:
             self.seen_tasks |= tasks
             if (tasks or self.name) and lacks_worker(queue):
                 self.warnings.append(no_worker_text(queue.name))
-            self._keep_first()
+            if self.limit is not None and len(self.jobs) > 2 * self.limit:
+                self._keep_first()
+        self._keep_first()
         self.warnings += [
             f"the dead jobs in {each} need the receive permission" for each in scan.denied
         ]
@@ -182,7 +187,10 @@ class _JobList:
             return set()
         selection = JobSelection(queue.name, self.task, (self.state,) if self.state else STATES)
         listing = JobListing(max_bytes=_PAGE_BYTES, foreign_max=self._foreign_max)
-        legs = await scan.legs(queue.name, selection.states)
+        unordered_max = min(self.limit or _UNORDERED_MAX, _UNORDERED_MAX)
+        legs = await scan.legs(
+            queue.name, selection.states, stats=queue, unordered_max=unordered_max
+        )
         rows: dict[JobId, JobRow] = {}  # A job that changes its state can be on two pages.
         while True:
             await scan.fill(listing, legs, selection, self.limit and self.limit - len(rows))
@@ -191,7 +199,7 @@ class _JobList:
                 break
             listing.start_next_page()
         self._check_readable(queue.name, readable=listing.examined, unreadable=listing.unreadable)
-        self.jobs += rows.values()
+        self.jobs += sorted(rows.values(), key=lambda row: _RANKS.get(row.state, len(_RANKS)))
         if listing.next is not None and listing.seen_tasks:  # `next` is set if it stopped early.
             self.has_more = True
         elif listing.next is not None:

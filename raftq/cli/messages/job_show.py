@@ -125,9 +125,12 @@ def _print_steps(flow: FlowOverview, servers: ServerOptions) -> None:
         rows.append((row.label, row.state, row.tasks, calls, *shown))
     print_text("")
     print_table(("step", "state", "tasks", "calls", "succeeded", "failed"), rows)
+    if flow.unfinished or flow.failed:
+        print_text("")
+    for member in flow.unfinished:
+        print_text(f"{member.state}: {quoted(member.id)}  {shortened(member.task)}")
     if not flow.failed:
         return
-    print_text("")
     for each in flow.failed:  # Not a table, which would fold the ids.
         cause = ": ".join(filter(None, (each.reason.replace("_", " "), each.error)))
         print_text(f"failed: {quoted(each.id)}  {shortened(each.task)}  {shortened(cause)}")
@@ -165,6 +168,9 @@ def _print_job(found: JobDetails, situation: JobSituation, servers: ServerOption
         if 0 < sent_at < job.enqueued_at - _SAME_TIME_SECONDS:
             fields["sent"] = iso(sent_at)
         fields["enqueued"] = iso(job.enqueued_at)
+        if (holder := job.holder) is not None:
+            fields["started"] = iso(holder.since)
+            fields["worker"] = holder.name
         fields["due"] = job.due and iso(job.due)
         if job.is_given_up:
             fields["next attempt"] = "none, because it expires first"
@@ -209,6 +215,7 @@ def _flow_map(flow: FlowOverview) -> dict[str, Any]:
 def _details_map(found: JobDetails, situation: JobSituation) -> dict[str, Any]:
     job, call, record = found.seen, found.call, found.record
     shown = job_map(job) if job else {}
+    holder = job.holder if job else None
     shown |= {
         "id": found.id,
         "queue": found.queue,
@@ -219,6 +226,8 @@ def _details_map(found: JobDetails, situation: JobSituation) -> dict[str, Any]:
         "cause": found.cause,
         "error": found.error,
         "error_location": situation.location,
+        "started_at": holder and holder.since,
+        "worker": holder and holder.name,
         "lacks_worker": situation.lacks_worker,
         "progress": situation.progress and _progress_map(situation.progress),
         "abort_requested": situation.is_abort_pending,

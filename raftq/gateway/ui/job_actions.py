@@ -46,7 +46,8 @@ async def change_all(action: Action, visit: Visit, params: Params) -> str:
             raise
         raise RaftqError(f"stopped after {operation.changed} of the jobs: {error}") from error
     _report_kept(operation)
-    return jobs_url(action=action, changed=operation.changed, missed=operation.missed or None)
+    missed, flows = operation.missed or None, len(operation.flows) or None
+    return jobs_url(action=action, changed=operation.changed, missed=missed, flows=flows)
 
 
 def _report_kept(operation: RetryOrCancel) -> None:
@@ -65,6 +66,7 @@ def outcome_of(params: Params) -> Context:
             "is_abort": params.get("action") == "abort",
             "changed": integer(params, "changed"),
             "missed": integer(params, "missed"),
+            "flows": integer(params, "flows"),
             "run": run_outcome(params),
         }
     }

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.calls.job_queues import lacks_worker
-from raftq.calls.scan import JobListing, JobScan, JobSelection, ListingCursor
+from raftq.calls.scan import JobListing, JobScan, JobSelection, ListingCursor, ScanLeg
 from raftq.calls.seen import LISTED_STATES, STATES
 from raftq.calls.situation import read_activity
 from raftq.calls.successes import SuccessList, SuccessSearch
@@ -16,6 +16,7 @@ from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_actions import outcome_of
 from raftq.gateway.ui.job_lookup import selection_of
 from raftq.gateway.ui.visit import Context, Params, Visit
+from raftq.task_groups import together
 
 JOBS_PER_PAGE: Final = 50
 _LIST_SECONDS: Final = 3.0
@@ -30,8 +31,12 @@ async def listing(visit: Visit, params: Params) -> Context:
     visit.require("receive", selection.queue)
     [stats] = await visit.client.queue_stats(selection.queue)
     scan = JobScan(visit.client)
-    read = _successes if state == "succeeded" else _unfinished_jobs
-    found = await read(scan, selection, params)
+    if state == "succeeded":
+        found = await _successes(scan, selection, params)
+    else:
+        # A leg is one pass over one partition.
+        legs = await scan.legs(selection.queue, selection.states, stats=stats)
+        found = await _unfinished_jobs(scan, legs, selection, params)
     # `outcome_of` tells what the button that has led here has done.
     return outcome_of(params) | {
         **found,
@@ -44,25 +49,31 @@ async def listing(visit: Visit, params: Params) -> Context:
     }
 
 
-async def _unfinished_jobs(scan: JobScan, selection: JobSelection, params: Params) -> Context:
+async def _unfinished_jobs(
+    scan: JobScan, legs: list[ScanLeg], selection: JobSelection, params: Params
+) -> Context:
     """Return a page of the jobs that wait, run or are dead. The scan resumes at `offset` in `ScanLeg` `leg`."""
-    # A leg is one pass over one partition.
-    legs = await scan.legs(selection.queue, selection.states)
     start = ListingCursor(integer(params, "leg") or 0, integer(params, "offset") or 0)
     found = JobListing(start, max_bytes=PAGE_BYTES)
     with suppress(TimeoutError):
         async with asyncio.timeout(_LIST_SECONDS):
             await scan.fill(found, legs, selection, JOBS_PER_PAGE)
     running = [job for job in found.jobs if job.state == "running"]
-    activity = {}
+    activity, holders = {}, {}
     with suppress(TimeoutError):  # The journal of a flow with many steps takes a while to read.
         async with asyncio.timeout(_ACTIVITY_SECONDS):
+            own = legs[-1].messages  # The legs through a dead-letter queue come first.
+            details = await together(
+                own.detail_at(job.place.partition, job.place.offset) for job in running
+            )
+            holders = {job.id: each.holder for job, each in zip(running, details, strict=True)}
             # Their progress and pending aborts.
             situations = await read_activity(scan.client, selection.queue, running)
             activity = {job.id: each for job, each in zip(running, situations, strict=True)}
     return {
         "found": found.jobs,
         "activity": activity,
+        "holders": holders,
         "search": found,
         "next_page": found.next and found.next._asdict(),
         "is_first": not any(start),
@@ -88,6 +99,7 @@ async def _successes(scan: JobScan, selection: JobSelection, params: Params) -> 
         "found": found.jobs,
         "search": found.search,
         "activity": {},
+        "holders": {},
         "since": found.since,
         "next_page": next_page,
         "is_first": not below,

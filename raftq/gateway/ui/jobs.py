@@ -8,6 +8,7 @@ from typing import Final
 
 from raftq.calls.aborts import ABORTABLE
 from raftq.calls.census import JobCensus, TaskCount
+from raftq.calls.flows.advice import advise_on_flows
 from raftq.calls.job_queues import lacks_worker, may_have_jobs
 from raftq.calls.scan import JobScan
 from raftq.calls.schedules import REMOVED, ScheduleSearch
@@ -164,7 +165,11 @@ async def job(visit: Visit, params: Params) -> Context:
     situation = await read_situation(visit.client, details)
     steps = len(situation.flow.steps) if situation.flow else 0
     is_abortable = details.seen is not None and details.seen.state in ABORTABLE
+    advice = []
+    if params.get("action") == "retry" and details.call and details.call.flow:
+        advice = await advise_on_flows(visit.client, {details.call.flow["id"]: details.queue})
     return outcome_of(params) | {
+        "flow_advice": advice,
         "story": details,
         "situation": situation,
         "is_unfinished": is_abortable,

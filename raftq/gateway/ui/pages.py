@@ -10,6 +10,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Any, Final
 
+from raftq.calls.log_names import is_application_log
 from raftq.client.administration.stats import QueueStats, SubscriptionStats, without_unused_backlog
 from raftq.client.results import (
     DEFAULT_SUBSCRIPTION,
@@ -21,6 +22,7 @@ from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, Timeout
 from raftq.fitness.assess import assess
 from raftq.fitness.gather import gather
 from raftq.fitness.remedies import Remedies
+from raftq.flow_queues import holds_flows
 from raftq.gateway.ui import many_queues, queue_settings
 from raftq.gateway.ui.attention import failing, most_urgent
 from raftq.gateway.ui.banners import banner
@@ -31,7 +33,7 @@ from raftq.gateway.ui.sampler import StatsSampler
 from raftq.gateway.ui.samples import FIELDS, Point
 from raftq.gateway.ui.visit import Context, Params, Visit
 from raftq.queue_options import KEY_OPTIONS
-from raftq.security.permissions import NOBODY, SUBSCRIPTION_PERMISSIONS, User
+from raftq.security.permissions import NOBODY, SUBSCRIPTION_PERMISSIONS, SYSTEM_QUEUES, User
 from raftq.wire import operations as ops
 from raftq.wire.operations import Status
 
@@ -159,6 +161,20 @@ async def _by_age(
     }
 
 
+def _is_in_background(queue: QueueStats) -> bool:
+    """Return whether raftq has created the queue for itself, and it needs no attention."""
+    if not (
+        is_application_log(queue.name) or holds_flows(queue.name) or queue.name in SYSTEM_QUEUES
+    ):
+        return False
+    is_troubled = any(
+        each.dead or each.is_failing or each.held_by or (each.ready and not each.consumers)
+        for each in queue.subscriptions.values()
+    )
+    is_stuck = queue.unavailable_partitions or queue.restoring_from
+    return not (is_troubled or is_stuck or queue.dead_letter_queue_depth)
+
+
 async def queues(sampler: StatsSampler, visit: Visit, params: Params) -> Context:
     search, start = params.get("q", "").strip(), integer(params, "start") or 0
     order = params["sort"] if params.get("sort") in _ORDERS else "name"
@@ -175,6 +191,8 @@ async def queues(sampler: StatsSampler, visit: Visit, params: Params) -> Context
     # The sampler has the history of the figures, for the charts.
     points = await sampler.read(None if sees_all else found) if sees_all or found else []
     stop, has_many = start + QUEUES_PER_PAGE, status["queues"] > many_queues.FETCHED_MAX
+    shows_own = bool(search or params.get("own") or has_many)
+    listed = [each for each in found if shows_own or not _is_in_background(each)]
     context: Context = {
         "status": status,
         "problems": list(problems(status)),
@@ -184,9 +202,11 @@ async def queues(sampler: StatsSampler, visit: Visit, params: Params) -> Context
         "has_many": has_many,
         "possibly_incomplete": is_possibly_incomplete(stats),
         "count": None if stats is None else status["queues"] if has_many else len(found),
-        "queues": found[start:stop],
+        "queues": listed[start:stop],
+        "own": "1" if params.get("own") else "",
+        "hidden_count": len(found) - len(listed),
         "previous_start": max(start - QUEUES_PER_PAGE, 0) if start else None,
-        "next_start": stop if stop < len(found) else None,
+        "next_start": stop if stop < len(listed) else None,
         "totals": totals,
         "points": _with_now(points, totals),
     }

@@ -48,10 +48,14 @@ def joined_consumers(
     in_flight = Counter(dict.fromkeys(reported.values(), 0))
     for group, part in parts.items():
         for name, session, messages in _rows(part, subscription):
-            unnamed = f"session {session}" if session else LEASE_CLIENT
+            unnamed = unnamed_consumer(session)
             in_flight[name or reported.get((group, session), unnamed)] += messages
     names = sorted(in_flight, key=lambda name: (-in_flight[name], name))
     return [{"consumer": name, "messages": in_flight[name]} for name in names[:LISTED_MAX]]
+
+
+def unnamed_consumer(session: int) -> str:
+    return f"session {session}" if session else LEASE_CLIENT
 
 
 def _rows(part: ops.GroupPart, subscription: str) -> list[ops.ConsumerRow]:

@@ -498,6 +498,7 @@ class MessageDetails(TypedDict):
     attempts: list[AttemptRow]
     stop: int
     more: bool
+    holder: NotRequired[Annotated[tuple[str, int], "consumer, handed_out_at"]]
 
 
 MESSAGE_DETAILS = Operation(
@@ -510,7 +511,7 @@ MESSAGE_DETAILS = Operation(
 )
 """Like `message_states`, with failures and last errors. With a state in `tried`, it lists only the messages in
 that state that are dead or have been delivered. With `single`, it has the one message at `start` in any state
-of `message_status`, and its `attempts`."""
+of `message_status`, its `attempts`, and its `holder` if it is in flight."""
 
 
 class FindOriginal(QueueRequest):
