@@ -4,7 +4,6 @@ A flow (a workflow of several jobs) is aborted by `flows.abort`, and a single ca
 """
 
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any
 
 from raftq.calls.aborts import (
@@ -17,7 +16,8 @@ from raftq.calls.aborts import (
 )
 from raftq.calls.flows.abort import abort_flow, grants_to_abort_flow
 from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.plan import NewerPlan, decode_plan, is_flow
+from raftq.calls.flows.overview import holds_plan
+from raftq.calls.flows.plan import FlowPlan, NewerPlan, decode_plan
 from raftq.calls.format import MalformedTask
 from raftq.calls.grants import NeededGrant, require_grants
 from raftq.calls.job_logs import JobRef, find_application
@@ -32,14 +32,9 @@ async def abort_job(
     """Abort the job, and wait up to `seconds` for it to stop. Raises: RaftqError."""
     if job.state not in ABORTABLE:
         return "cancelled" if job.state == "cancelled" else "ended"
-    if is_flow(job.place.queue, job.call.task):
-        try:
-            with suppress(MalformedTask):  # A flow with a malformed plan has started no jobs.
-                plan = decode_plan(job.held.message.body)
-                journal = await FlowJournal.open(client, job.id)
-                return await abort_flow(journal, plan, job.held.receipt, seconds=seconds)
-        except NewerPlan as error:
-            raise InvalidArgument(str(error)) from None
+    if (plan := _plan_of(job)) is not None:
+        journal = await FlowJournal.open(client, job.id)
+        return await abort_flow(journal, plan, job.held.receipt, seconds=seconds)
     log = abort_log(client, await find_application(client, job.place.queue))
     return await abort(log, JobRef.of_seen(job), job.held.receipt, seconds=seconds)
 
@@ -55,12 +50,17 @@ async def check_aborts(client: BaseClient[Any], jobs: Iterable[SeenJob]) -> None
 
 async def _grants_for(client: BaseClient[Any], job: SeenJob) -> list[NeededGrant]:
     queue = job.place.queue
-    if is_flow(queue, job.call.task):
-        try:
-            with suppress(MalformedTask):
-                plan = decode_plan(job.held.message.body)
-                return await grants_to_abort_flow(await FlowJournal.open(client, job.id), plan)
-        except NewerPlan as error:
-            raise InvalidArgument(str(error)) from None
+    if (plan := _plan_of(job)) is not None:
+        return await grants_to_abort_flow(await FlowJournal.open(client, job.id), plan)
     log = abort_log(client, await find_application(client, queue))
     return await grants_to_abort(log, queue, is_running=job.state == "running")
+
+
+def _plan_of(job: SeenJob) -> FlowPlan | None:
+    """Return a flow's plan. One that is malformed has started no jobs, so the flow is aborted like any job."""
+    try:
+        return decode_plan(job.held.message.body) if holds_plan(job) else None
+    except NewerPlan as error:
+        raise InvalidArgument(str(error)) from None
+    except MalformedTask:
+        return None

@@ -418,8 +418,11 @@ class JobDispatcher:
             self._fail(error)
 
     def _admits(self, message: BaseMessage) -> bool:
-        """Keep a likely poison message away from a suspect's last attempt, however long that runs."""
-        return not (self._last_chances and runs_alone(self._policy.supervised, message))
+        """Keep a likely poison message away from a suspect's last attempt, however long that runs.
+
+        A suspect without a failure may only have been prefetched, and a crash leaves hundreds of those.
+        """
+        return not (self._last_chances and message.source.suspicion and message.failures)
 
     def _log_isolation(self, suspect: BaseMessage) -> None:
         if self._policy.slots > 1:

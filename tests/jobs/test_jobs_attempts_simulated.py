@@ -299,3 +299,19 @@ def test_a_poison_job_does_not_take_a_long_one_with_it(service):
             crashes.clear()
             service.restart(concurrency=8)
     assert [service.run(job.astatus()).state for job in (long, poison)] == ["acked", "dead"]
+
+
+def test_a_long_last_attempt_lets_the_jobs_that_were_prefetched_with_it_run(service):
+    async def body(name):
+        await asyncio.sleep(0.1 if name == "quick" else 500)
+
+    service.declare(body, delivery_limit=1)
+    service.enqueue("long")
+    for _ in range(40):
+        service.enqueue("quick")
+    service.start(prefetch=100)
+    service.wait_for_starts("long", 1)
+    service.world.run(1)
+    service.restart(concurrency=8, prefetch=0)
+    service.wait_for_starts("long", 2)
+    service.wait_for_starts("quick", 40, ISOLATION_SECONDS + 10)
