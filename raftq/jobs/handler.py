@@ -279,7 +279,9 @@ class JobHandler(SupervisedHandler):
             except Postponed:  # The job is requeued without a failure.
                 raise
             except BaseException as error:
-                self._postpone_if_due(attempt, message, error, report)
+                # A job that the application has settled cannot be requeued, so it has failed.
+                if not (settlement.is_acked or settlement.is_rejected):
+                    self._postpone_if_due(attempt, message, error, report)
                 self._report_failure(attempt, settlement, error, report)
                 raise
             else:

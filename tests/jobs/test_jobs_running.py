@@ -633,3 +633,16 @@ def test_a_list_of_dead_letters_tells_a_last_attempt_from_a_rejection(
     jobs.worker(burst=True).run()
     listed = CliRunner().invoke(command_line, ["dead", "list", queue, "--url", cluster.url])
     assert "rejected: 2\n1 of the rejected had reached" in listed.output
+
+
+def test_an_uncounted_retry_after_an_early_ack_is_a_failure(jobs):
+    @jobs.task(name="task", keep_result=True)
+    def task():
+        current().message.ack()
+        raise Retry(0, count=False)
+
+    job = task.enqueue()
+    with working(jobs):
+        until(lambda: job.status().state not in {"ready", "in_flight"})
+    with pytest.raises(JobFailed, match="Retry"):
+        job.result(60)
