@@ -23,7 +23,7 @@ from typing import (
 from uuid import UUID
 from weakref import WeakSet
 
-from raftq import worker as workers
+import raftq.worker
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.client.api import ClientOptions
 from raftq.client.blocking.bridge import process_lock
@@ -373,7 +373,7 @@ class Jobs:
 
     def worker(
         self, queues: str | Sequence[str] | None = None, **worker_options: Any
-    ) -> "workers.Worker":
+    ) -> "raftq.worker.Worker":
         """Return a `Worker` for the tasks, and their schedules. Call its `run` or `serve`.
 
         Args:
@@ -394,7 +394,7 @@ class Jobs:
         settings = self._settings_with(connection, needs_url=False)
         more_schedules = worker_options.pop("schedules", ())
         backend = None if connection else self._backend
-        return workers.Worker(
+        return raftq.worker.Worker(
             JobHandler(settings, self._tasks, plan, hooks=self._hooks, backend=backend),
             [settings.queue(name) for name in plan.queue_names],
             url=settings.url,
