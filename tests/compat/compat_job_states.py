@@ -181,7 +181,8 @@ class Readers:
         if status.state in {"delayed", "ready", "in_flight"}:
             return ("waits",)
         endings, status = self._module("jobs.flows.endings"), self._status(status)
-        bodies = [each.encode() for each in records if endings.needs_records(status)]
+        are_read = self._module("jobs.flows.successes").needs_records(status)
+        bodies = [each.encode() for each in records if are_read]
         ending = endings.ending_of(JOB, SimpleNamespace(id=CALL, task="add"), status, bodies)
         is_failure = isinstance(ending, endings.FailedMember)
         return ("fails", ending.reason) if is_failure else ("goes on", ending.value)
