@@ -95,7 +95,7 @@ def state_of(status: Status) -> str:
 
 
 def _by_queue(status: Status, own: Sequence[Record]) -> JobState[Record]:
-    """Apply rule 1. The record of an earlier delivery is left out, because it may have another error."""
+    """Return the queue's state (rule 1), without an earlier delivery's record, which may have another error."""
     name, record = state_of(status), latest_record(own)
     if record is None or record.delivery_count < status.delivery_count:
         return JobState(name)
@@ -104,7 +104,7 @@ def _by_queue(status: Status, own: Sequence[Record]) -> JobState[Record]:
 
 
 def _by_records(status: Status, own: Sequence[Record]) -> JobState[Record] | None:
-    """Apply rule 2, or return None if no record can decide."""
+    """Return the state that the records give an acknowledged or forgotten job (rule 2), if they give one."""
     last = latest_record(own)
     if last is None:
         return None
