@@ -5,10 +5,9 @@ jitter from its own source of entropy.
 """
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import count
 from typing import Final, Generic, TypeVar
-
-from raftq.deferred_dataclass import dataclass
 
 Time = TypeVar("Time", int, float)
 

@@ -5,9 +5,8 @@ string, so it never changes. Code that treats several endings alike uses one of 
 no reasons itself. A new ending is then one more row here, and no observer can overlook it.
 """
 
+from dataclasses import dataclass
 from typing import Final, Literal
-
-from raftq.deferred_dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

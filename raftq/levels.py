@@ -8,9 +8,8 @@ when a command needs it. That is what "raises a group's log" means below. Outsid
 level in the node's identity file says whether a rule above `LOG_LEVEL` applies.
 """
 
+from dataclasses import dataclass
 from typing import Final
-
-from raftq.deferred_dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,11 +14,10 @@ Rules:
 
 from base64 import b64decode
 from collections.abc import Mapping, Sequence
-from dataclasses import KW_ONLY
+from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Literal, NamedTuple
 
 from raftq import levels, limits
-from raftq.deferred_dataclass import dataclass
 from raftq.limits import SECOND
 from raftq.reserved_names import FILTERS_LABEL, SQS_LABEL_PREFIX
 

@@ -12,10 +12,8 @@ Rules:
    it takes their cursors and labels, of which a queue has a limited number.
 """
 
-from dataclasses import KW_ONLY
+from dataclasses import KW_ONLY, dataclass
 from typing import Final, Literal
-
-from raftq.deferred_dataclass import dataclass
 
 Kind = Literal["cursor", "subscription", "label", "header"]
 

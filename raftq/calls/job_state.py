@@ -17,11 +17,11 @@ Rules:
 """
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import Final, Generic, Protocol, TypeVar
 
 from raftq.client.message_walk import MessageStateRange
 from raftq.client.results import MessageStatus
-from raftq.deferred_dataclass import dataclass
 from raftq.endings import CANCELLED, FORMER_DEAD_LETTERS
 
 JOB_STATES_BY_MESSAGE_STATE: Final = {

@@ -8,6 +8,7 @@ of the *first job*, so every one of its ids shows the same progress.
 
 import json
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import msgspec
@@ -19,7 +20,6 @@ from raftq.calls.reading import call_in
 from raftq.calls.seen import MessageLocation, died_as_job, origin_of
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
-from raftq.deferred_dataclass import dataclass
 from raftq.limits import MAX_QUEUE_NAME
 from raftq.reserved_names import FIRST_JOB_HEADER
 

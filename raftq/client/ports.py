@@ -1,9 +1,8 @@
 """The client's environment: clock, network and randomness, which the simulator replaces."""
 
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Protocol
 
-from raftq.deferred_dataclass import dataclass
 from raftq.env import Clock, Entropy, Network, ProcessInfo, ambient
 from raftq.env.clock import RealClock
 from raftq.env.entropy import RealEntropy

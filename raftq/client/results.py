@@ -1,14 +1,13 @@
 """The public dataclasses that a client's administration methods return, such as `describe_queue`."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, Final, Literal, TypeVar
 
 from raftq.batch import HeaderValue
 from raftq.client.compat.pickles import added_fields
 from raftq.client.options import QueueOptions, public_options
 from raftq.client.ports import SECOND_US
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import NoQuorum
 from raftq.filters import FilterValue
 from raftq.wire.operations import Freshness, StoredConfig

@@ -13,6 +13,7 @@ Rules:
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -33,7 +34,6 @@ from raftq.client.transport.connection import ResponseWait, resolve
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import pause_before
 from raftq.client.transport.routing import Router
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound, RaftqError, Timeout
 from raftq.ids import QueueId
 from raftq.wire import cbor

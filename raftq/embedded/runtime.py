@@ -9,7 +9,7 @@ import errno
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from raftq import levels
 from raftq.client.transport import own_loop
 from raftq.client.transport.url import parse_url
-from raftq.deferred_dataclass import dataclass
 from raftq.embedded.address import (
     format_address,
     free_addresses,

@@ -38,9 +38,9 @@ Rules
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
-from raftq.deferred_dataclass import dataclass
 from raftq.ids import Micros
 
 if TYPE_CHECKING:

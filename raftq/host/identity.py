@@ -25,13 +25,12 @@ A relocated cluster (`raftq cluster relocate`) also has a new id, but its source
 versions without feature levels refuse any `version` but 1, and quote it in their error.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
 import cbor2
 
 from raftq import levels
-from raftq.deferred_dataclass import dataclass
 from raftq.env import Disk, Environment
 from raftq.errors import ClusterMismatch, Corrupted, UnsupportedVersion
 from raftq.ids import NOBODY, ClusterId, GroupId, NodeIncarnation, ReplicaId

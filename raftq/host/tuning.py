@@ -4,9 +4,9 @@ Simulations use small values, so that hourly events happen in every run. Nodes m
 different `checkpoint_entries`, digests are compared only at equal indexes.
 """
 
+from dataclasses import dataclass
 from typing import Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import InvalidArgument
 from raftq.limits import (
     CHECKPOINT_ENTRIES,

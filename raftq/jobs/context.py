@@ -1,6 +1,6 @@
 """The API that a running task uses: `current()` for its job's `Context`, and `Retry` to run again later."""
 
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 from raftq.calls.progress import Progress
@@ -8,7 +8,6 @@ from raftq.client.blocking.message import BlockingMessage
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.variables import ContextAssignment
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import InvalidArgument
 from raftq.jobs.failure import Failure
 from raftq.jobs.job import Job, PreviousStep

@@ -6,6 +6,7 @@ which queues the application uses and with which options to create them.
 
 import inspect
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from difflib import get_close_matches
 from functools import cached_property
 from types import NoneType
@@ -18,7 +19,6 @@ from raftq.calls.log_names import APPLICATION_LOGS, FLOWS_QUEUE
 from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
-from raftq.deferred_dataclass import dataclass
 from raftq.endings import REJECTED
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.arguments import CallVerdict, judge_call, misfit_before_call

@@ -3,12 +3,12 @@
 This information is part of the call's body, so it is encrypted with the arguments. Older workers ignore it.
 """
 
+from dataclasses import dataclass
 from typing import Final
 
 from msgspec.structs import replace
 
 from raftq.calls.format import Call, FailedJob, encode
-from raftq.deferred_dataclass import dataclass
 from raftq.jobs.core.queues import OutgoingCall
 
 _ERROR_LENGTH_MAX: Final = 1_000

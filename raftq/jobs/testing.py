@@ -9,6 +9,7 @@ import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -21,7 +22,6 @@ from raftq.client.message import NackOptions
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageState, MessageStatus
-from raftq.deferred_dataclass import dataclass
 from raftq.env import ambient
 from raftq.errors import InvalidArgument, InvalidCall, Timeout
 from raftq.failures import as_given_up, is_given_up

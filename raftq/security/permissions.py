@@ -5,11 +5,11 @@ A grant is a permission and a pattern of queue names. `raftq.server.access` chec
 
 import re
 from collections.abc import Iterable
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from itertools import takewhile
 from typing import Final, NamedTuple
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import InvalidArgument
 
 QUEUE_PERMISSIONS: Final = ("send", "receive", "manage")

@@ -2,11 +2,10 @@
 
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Literal
 
 from raftq import levels
-from raftq.deferred_dataclass import dataclass
 from raftq.env import Environment
 from raftq.env.network import Address, is_wildcard, own_host
 from raftq.host import Group, Host, Member

@@ -1,10 +1,9 @@
 """A node's events, such as a won election. Components subscribe to them in their constructors."""
 
 from collections.abc import Callable
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Generic, TypeVarTuple
 
-from raftq.deferred_dataclass import dataclass
 from raftq.host import Group
 from raftq.ids import Micros
 

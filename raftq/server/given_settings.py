@@ -1,8 +1,7 @@
 """The settings that an operator gave a node, as far as the cluster may have stored other values."""
 
-from dataclasses import field
+from dataclasses import dataclass, field
 
-from raftq.deferred_dataclass import dataclass
 from raftq.env.network import Address
 
 

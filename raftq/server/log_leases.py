@@ -21,10 +21,9 @@ Rules:
 
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from raftq.deferred_dataclass import dataclass
 from raftq.env import Environment
 from raftq.errors import Corrupted
 from raftq.host import Group, Host

@@ -32,11 +32,11 @@ Rule 6. A base with term 0 was not reached by deleting entries: the log was exte
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from struct import Struct
 from struct import error as StructError  # noqa: N812 - it is a class, only named like a module.
 from typing import Final, NamedTuple
 
-from raftq.deferred_dataclass import dataclass
 from raftq.env import Disk
 from raftq.errors import Corrupted
 from raftq.ids import Index, Micros

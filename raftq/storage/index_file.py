@@ -33,13 +33,13 @@ import sys
 from array import array
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from struct import Struct
 from struct import error as StructError  # noqa: N812 - it is a class, only named like a module.
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.deferred_dataclass import dataclass
 from raftq.env import Disk
 from raftq.errors import Corrupted
 from raftq.ids import Index, Partition, QueueId, Term
@@ -72,7 +72,7 @@ class TailDiscard:
     """The tail truncation or reset that one segment applies to older segments."""
 
     reset: SnapshotMeta | None = None
-    truncate_from: Index = Index(0)
+    truncate_from: Index = Index(0)  # noqa: RUF009 - a plain number.
 
     def note_reset(self, meta: SnapshotMeta) -> None:
         self.reset = meta

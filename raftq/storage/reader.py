@@ -17,11 +17,10 @@ Rule 4. There is no `env.Disk` here: a directory is a list of names and a functi
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple, cast
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Corrupted
 from raftq.ids import Index, ReplicaId, Term
 from raftq.raft.entry import GENESIS, Entry, parse, verify

@@ -22,9 +22,9 @@ all been copied. Corruption never deletes a file.
 
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import dataclass
 from typing import Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.env import Disk, File
 from raftq.errors import Corrupted
 from raftq.ids import NOBODY, Index, WriteSeq

@@ -8,10 +8,9 @@ A *reset* continues the log after a snapshot, and may keep the entries before it
 or compacted entries (`patch.py`). The horizon says what compaction has removed (`horizon.py`).
 """
 
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Corrupted
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, Term
 from raftq.raft.entry import ENTRY_HEADER_BYTES, GENESIS, HEADER
@@ -58,9 +57,9 @@ class LogContents:
     base: SnapshotMeta = NO_BASE
     """The entry before the first stored one: a reset that began the log, or a truncation point."""
     horizon: Horizon | None = None
-    reset_index: Index = Index(0)
+    reset_index: Index = Index(0)  # noqa: RUF009 - a plain number.
     """The index of the last reset. The state machine starts there or later."""
-    not_whole_through: Index = Index(0)
+    not_whole_through: Index = Index(0)  # noqa: RUF009
     """The last entry with compacted bodies. The state machine starts there or later."""
     resets: int = 0
     """The number of resets, by which a long operation detects that the log was replaced."""

@@ -20,7 +20,8 @@ Rules:
    before a reset record, and would otherwise lack them after a rollback.
 """
 
-from raftq.deferred_dataclass import dataclass
+from dataclasses import dataclass
+
 from raftq.ids import Index
 from raftq.storage.index import FileLocation
 

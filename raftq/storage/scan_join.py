@@ -8,10 +8,10 @@ of their own here.
 
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from itertools import islice
 from typing import cast
 
-from raftq.deferred_dataclass import dataclass
 from raftq.ids import Index
 from raftq.raft.entry import HEADER, Buffer
 from raftq.storage.batch_index import BatchIndex

@@ -1,6 +1,7 @@
 """The segment sizes and free-space thresholds of a replica's log. Tests and the simulator lower them."""
 
-from raftq.deferred_dataclass import dataclass
+from dataclasses import dataclass
+
 from raftq.limits import (
     AUDIT_BYTES_PER_PARTITION,
     DISK_PRESSED_BYTES,

@@ -4,9 +4,9 @@ The file is a segment, which consists of atomic appends (*units*, `unit.py`), or
 compacted entries (`patch.py`). `scan_join.py` joins the summaries into one log.
 """
 
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Corrupted
 from raftq.limits import MIB
 from raftq.raft.entry import ENTRY_HEADER_BYTES, HEADER, is_whole

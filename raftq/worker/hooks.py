@@ -11,11 +11,11 @@ from contextlib import (
     AsyncExitStack,
     ExitStack,
 )
+from dataclasses import dataclass
 from functools import partial
 from queue import Queue, SimpleQueue
 from typing import Any, Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument
 from raftq.worker.loading import check_call, is_async, loaded

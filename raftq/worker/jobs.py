@@ -6,14 +6,13 @@
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
 from raftq.client.api import QueueClient
 from raftq.client.consuming.scheduler import must_run_alone
 from raftq.client.message import BaseMessage, NackOptions
-from raftq.deferred_dataclass import dataclass
 from raftq.env.threads import run_on_thread
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks

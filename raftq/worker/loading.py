@@ -4,13 +4,13 @@ import inspect
 import sys
 import traceback
 from collections.abc import Callable
+from dataclasses import dataclass
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import InvalidArgument
 from raftq.worker.logs import escape
 

@@ -7,7 +7,7 @@ flow's journal, the log of its progress, and from the members' queues.
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
 from raftq.calls.flows.journal import FlowJournal
@@ -22,7 +22,6 @@ from raftq.calls.seen import SeenJob, arguments_text
 from raftq.client.administration.message_status import UNFINISHED
 from raftq.client.client import BaseClient
 from raftq.client.results import MessageStatus
-from raftq.deferred_dataclass import dataclass
 from raftq.endings import CANCELLED
 from raftq.errors import QueueNotFound
 from raftq.text.plurals import counted

@@ -12,14 +12,13 @@ Rules:
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import NamedTuple, Self
 
 import msgspec
 
 from raftq.client.producing.outgoing import SentBatch
 from raftq.client.producing.receipts import Receipt, receipt_at
-from raftq.deferred_dataclass import dataclass
 
 
 class MemberReceipts(msgspec.Struct, frozen=True):

@@ -5,6 +5,7 @@ A standby is a copy of a queue from another cluster. Promoting it puts it into s
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from raftq import levels
@@ -12,7 +13,6 @@ from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Listing
 from raftq.client.transport.routing import Router
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import InvalidArgument, ProtocolError, Timeout
 from raftq.ids import QueueId
 from raftq.partial_effects import after_effect

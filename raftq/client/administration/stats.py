@@ -1,13 +1,12 @@
 """Defines the public results of `AsyncClient.queue_stats`, and builds them from a node's response."""
 
 from collections.abc import Mapping
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 
 from raftq.batch import HeaderValue
 from raftq.client.compat.pickles import added_fields
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.deferred_dataclass import dataclass
 from raftq.filters import decode_filter
 from raftq.wire import operations as ops
 

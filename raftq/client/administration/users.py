@@ -2,7 +2,7 @@
 
 from base64 import b32encode
 from collections.abc import Callable, Iterable
-from dataclasses import field
+from dataclasses import dataclass, field
 from dataclasses import fields as dataclass_fields
 from typing import Any, TypeVar
 
@@ -12,7 +12,6 @@ from raftq.client.compat.pickles import added_fields
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
-from raftq.deferred_dataclass import dataclass
 from raftq.env.entropy import secure_bytes
 from raftq.env.offload import offload
 from raftq.errors import InvalidArgument

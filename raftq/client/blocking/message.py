@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from contextlib import nullcontext
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Final, Protocol
 
 from raftq.client import tracing
@@ -11,7 +12,6 @@ from raftq.client.blocking.wrappers import documented_by
 from raftq.client.consuming.settle import SettlerProxy
 from raftq.client.message import BaseMessage, Message, NackOptions, Settler
 from raftq.client.variables import ContextAssignment
-from raftq.deferred_dataclass import dataclass
 from raftq.text.parsing import Duration
 
 

@@ -27,6 +27,7 @@ Rules:
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final, Generic
 
@@ -38,7 +39,6 @@ from raftq.client.transport.credit import ReceiveCredit
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.client.transport.session import GroupSession, Sessions
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import RaftqError
 from raftq.ids import GroupId, Partition
 from raftq.wire.errors import WireError

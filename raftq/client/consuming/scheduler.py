@@ -20,14 +20,13 @@ it returns. The rules that users rely on are in the guide to workers. They follo
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from raftq.client.consuming.feed import TICK_US, ConsumerFeed, FeedBlocker
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
-from raftq.deferred_dataclass import dataclass
 from raftq.wire.requests import ISOLATE
 
 ISOLATION_SECONDS: Final = 20.0

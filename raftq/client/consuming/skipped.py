@@ -24,14 +24,13 @@ from array import array
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from itertools import pairwise
 from typing import Final, NamedTuple
 
 from raftq.client.consuming.settle import RangesByTarget
 from raftq.client.message import AnyMessage, BaseMessage, DeliveryReceipt, Target
-from raftq.deferred_dataclass import dataclass
 from raftq.ids import Offset, Partition
 from raftq.wire.requests import SettleItem
 

@@ -20,12 +20,12 @@ two differences. More can be removed at any time, and a batch can have both remo
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from heapq import merge
 from operator import itemgetter
 from typing import Final
 
 from raftq.batch import read_header
-from raftq.deferred_dataclass import dataclass
 from raftq.wire.reading import BatchesReply, StoredBatch
 
 _START: Final = itemgetter(0)

@@ -15,6 +15,7 @@ Rules:
 """
 
 from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from raftq.batch import Batch, key_hash
@@ -27,7 +28,6 @@ from raftq.client.reading.partition import UnpackSettings, reader_target
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound, RaftqError
 from raftq.ids import Micros, Offset, Partition
 from raftq.limits import MAX_KEY_BYTES

@@ -8,11 +8,10 @@ import inspect
 import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
 
-from raftq.deferred_dataclass import dataclass
 from raftq.env import Clock
 from raftq.env.offload import offload
 from raftq.env.secret_files import decode_secret, read_file

@@ -6,9 +6,9 @@ has arrived. So it names the receive by its command number in the session, and t
 Each extension is as long as the wait so far, so that a long download uses few command numbers.
 """
 
+from dataclasses import dataclass
 from typing import Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.ids import QueueId
 
 _EXTENSIONS_PER_TIMEOUT: Final = 4

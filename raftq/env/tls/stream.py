@@ -13,9 +13,9 @@ import ssl
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final, cast
 
-from raftq.deferred_dataclass import dataclass
 from raftq.env import Buffer, Listener, NameCache, Network, ProtocolFactory, Transport
 from raftq.env.lent_socket import CIPHER, Cipher
 from raftq.errors import TlsError

@@ -17,9 +17,9 @@ Rules:
 """
 
 from collections.abc import Collection, Generator, Iterator
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from raftq.deferred_dataclass import dataclass
 from raftq.host.history import AuditHistory, complement
 from raftq.host.snapshots.truncation import truncation_point
 from raftq.host.view import ReplicaView

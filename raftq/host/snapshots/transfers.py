@@ -15,10 +15,10 @@ Rules:
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from raftq.backoff import Backoff
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Corrupted
 from raftq.host.catch_up import CatchUpShare
 from raftq.host.view import ReplicaView

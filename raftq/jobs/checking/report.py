@@ -1,6 +1,7 @@
 """The public `CheckReport`: the result of the pre-deploy check (`Jobs.check`, `--check`)."""
 
-from raftq.deferred_dataclass import dataclass
+from dataclasses import dataclass
+
 from raftq.jobs.core.findings import Finding
 
 

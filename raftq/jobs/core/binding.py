@@ -7,11 +7,11 @@ because a dedup id that is made from the wrong argument drops other people's job
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from inspect import Parameter, unwrap
 from typing import Any, NamedTuple
 
-from raftq.deferred_dataclass import dataclass
 from raftq.jobs.core.decorators import SUPPLIED, CallArguments, innermost_calls, may_change_keywords
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.worker.loading import signature_of

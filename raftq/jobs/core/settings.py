@@ -6,7 +6,7 @@
 import logging
 import os
 from collections.abc import Mapping
-from dataclasses import field, fields
+from dataclasses import dataclass, field, fields
 from typing import Any, Final, Self
 
 import msgspec
@@ -16,7 +16,6 @@ from raftq.client.api import ClientOptions
 from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.client.options import duration_us, read_queue_options
 from raftq.client.ports import SECOND_US
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import InvalidArgument
 from raftq.queue_options import KEY_OPTIONS
 from raftq.wire.control import check_queue_name

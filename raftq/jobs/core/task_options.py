@@ -7,6 +7,7 @@ a format string over the arguments, such as "order-{order_id}", or a function of
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from inspect import Parameter, Signature
 from typing import Any, Final, Self
@@ -16,7 +17,6 @@ from raftq.calls.format import Call, scoped_dedup_id
 from raftq.client.options import check_names, duration_us, shown, text_bytes
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.encoding import checked_key
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import InvalidArgument
 from raftq.jobs.core.binding import (
     SuppliedArgument,

@@ -10,12 +10,11 @@ import linecache
 import sys
 import typing
 from collections.abc import Iterator, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from types import UnionType
 from typing import Any, Final, ForwardRef, TypeVar, Union, get_args, get_origin
 
-from raftq.deferred_dataclass import dataclass
 from raftq.jobs.values.refusals import SEND_PLAIN, Misfit
 
 _QUALIFIERS: Final = (typing.Annotated, typing.Final, typing.Required, typing.NotRequired)

@@ -4,9 +4,9 @@ They are needed when the sender's types differ from the worker's, and the JSON a
 exist only in memory: no message contains them.
 """
 
+from dataclasses import dataclass
 from typing import Any
 
-from raftq.deferred_dataclass import dataclass
 from raftq.jobs.values.hints import TypeHint
 
 

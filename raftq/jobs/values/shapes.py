@@ -11,6 +11,7 @@ import hashlib
 import json
 from collections import abc
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime
 from enum import Enum, Flag
 from functools import lru_cache
@@ -20,7 +21,6 @@ from typing import Any, Final, Literal, get_args
 
 import msgspec
 
-from raftq.deferred_dataclass import dataclass
 from raftq.jobs.values import model_classes
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.kinds import (

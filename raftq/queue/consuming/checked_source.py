@@ -4,8 +4,8 @@
 """
 
 from abc import ABC, abstractmethod
+from dataclasses import dataclass
 
-from raftq.deferred_dataclass import dataclass
 from raftq.queue.effects import Effect
 from raftq.queue.ordering.ready_queue import SpanSource
 from raftq.queue.state.partition import Partition

@@ -6,10 +6,10 @@ call it: if a leader did so alone, its digest would differ from its followers'. 
 """
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from itertools import groupby
 from typing import Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.queue.commands.core import SUBSCRIPTION_OF, DeliveryItem, ItemFields
 from raftq.queue.commands.item_columns import BULK_ITEMS, ItemColumns, by_delivery, fields_of
 from raftq.queue.state import deliveries

@@ -12,10 +12,10 @@ Rules:
    getting all that the other subscriptions settle afterwards.
 """
 
+from dataclasses import dataclass
 from typing import Final
 
 from raftq import levels
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Busy
 from raftq.limits import MAX_IN_FLIGHT_MESSAGES, SECOND
 from raftq.queue.commands.sweep import REDRIVE

@@ -10,11 +10,11 @@ each of which stands for `copied` bytes of the base from `position` on, followed
 """
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from struct import Struct
 from typing import Final
 
 from raftq.batch import Buffer
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Corrupted
 from raftq.limits import KIB
 

@@ -3,7 +3,7 @@
 It applies from feature level 8, which lifts the limit on how far a queue ordered by key looks ahead.
 """
 
-from raftq.deferred_dataclass import dataclass
+from dataclasses import dataclass
 
 SCAN_WORK = 1_024
 """The work that each command starts with. One unit adds a run of one key to its FIFO."""

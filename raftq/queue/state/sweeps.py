@@ -4,10 +4,9 @@ A sweep passes over a subscription's messages in bounded steps, usually one per 
 runs the steps.
 """
 
-from dataclasses import astuple, field
+from dataclasses import astuple, dataclass, field
 from typing import Any
 
-from raftq.deferred_dataclass import dataclass
 from raftq.queue.commands.sweep import COUNT_DEAD
 
 REMOVE, DEAD_LETTER, RETURN, RAISE_FLOOR, JOIN, EVICT = range(COUNT_DEAD + 1, COUNT_DEAD + 7)

@@ -6,12 +6,11 @@ example, and defines the format.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, TypeVar
 
 import cbor2
-
-from raftq.deferred_dataclass import dataclass
 
 Value = TypeVar("Value")
 

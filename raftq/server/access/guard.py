@@ -7,10 +7,10 @@ audit trail.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Final
 
 from raftq import batch
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import AccessDenied, ConnectionFailed, QueueNotFound, RaftqError, Throttled
 from raftq.ids import QueueId
 from raftq.machine import Buffer

@@ -5,8 +5,8 @@ An abandoned group restarts empty, in its next `generation`, whose offsets begin
 """
 
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Busy, InvalidArgument
 from raftq.host.identity import group_directory
 from raftq.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId, Partition

@@ -1,9 +1,9 @@
 """Collects what `raftq cluster check` needs beyond the status. `raftq.fitness` draws the conclusions."""
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.env import Clock
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.metadata import MetadataMachine

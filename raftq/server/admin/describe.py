@@ -1,8 +1,8 @@
 """Serves `describe_queue`: merges what the leaders of a queue's groups report (`group_description.py`)."""
 
+from dataclasses import dataclass
 from itertools import takewhile
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import QueueNotFound
 from raftq.ids import METADATA_GROUP, Partition
 from raftq.metadata import Queue

@@ -5,9 +5,9 @@
 """
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Busy
 from raftq.host import Group
 from raftq.host.history import history_since

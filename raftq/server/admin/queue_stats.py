@@ -5,13 +5,13 @@ A request returns one page of queues, so that no node stalls.
 
 import asyncio
 from contextlib import aclosing
+from dataclasses import dataclass
 from heapq import nsmallest
 from typing import Final, cast
 
 import msgspec
 
 from raftq import levels
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Busy, UnsupportedVersion
 from raftq.ids import METADATA_GROUP, GroupId, Partition, QueueId
 from raftq.metadata import Queue

@@ -6,6 +6,7 @@ A change is a command to the metadata group. Its response waits until the queue'
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
@@ -13,7 +14,6 @@ from msgspec import UNSET, UnsetType, ValidationError, convert
 from msgspec.structs import replace
 
 from raftq import levels
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueExists, QueueNotEmpty
 from raftq.ids import QueueId
 from raftq.limits import MAX_ADOPTED_MESSAGES, MAX_RECONFIGURED_MESSAGES, SECOND

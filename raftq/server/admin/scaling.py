@@ -4,12 +4,12 @@ They only record the intent in the metadata. The controller on the metadata lead
 """
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from msgspec.structs import replace
 
 from raftq import levels
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Busy, InvalidArgument
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.metadata import Command, ConfigureCluster, DrainNode, MetadataMachine, Node

@@ -7,9 +7,9 @@ Each node keeps only its own notice, in memory, so a restart clears it and a new
 A notice is stored before the others are read. So of two callers, at least one sees the other's.
 """
 
+from dataclasses import dataclass
 from typing import Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.limits import SECOND
 from raftq.server.routing.calls import NodeCalls
 from raftq.server.routing.dispatcher import serves

@@ -12,11 +12,11 @@ Rules
 """
 
 import asyncio
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
 from raftq import levels
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import RaftqError
 from raftq.limits import SECOND
 from raftq.server.context import NodeContext

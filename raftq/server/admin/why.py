@@ -7,8 +7,8 @@ table, the reports that all nodes exchange periodically (`stats/node_stats.py`).
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
 from raftq.filters.near_misses import NearMiss
 from raftq.ids import METADATA_GROUP, GroupId

@@ -14,9 +14,9 @@ Rules:
 """
 
 from collections import Counter
+from dataclasses import dataclass
 from typing import Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.server.buffers.wait_queue import MemoryAccount
 
 _TAKEN_WEIGHT: Final = 4

@@ -5,10 +5,10 @@ could not settle their messages after a queue has moved to another cluster with 
 """
 
 from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
 from typing import Final
 
 from raftq import levels
-from raftq.deferred_dataclass import dataclass
 from raftq.ids import QueueId
 from raftq.metadata import Queue
 from raftq.observability.logs import logger

@@ -17,10 +17,9 @@ Rules:
 from asyncio import AbstractEventLoop, Handle
 from collections import Counter, deque
 from collections.abc import Callable
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Busy
 from raftq.limits import IN_LOG_BYTES_MAX, KIB, MIB, SECOND
 from raftq.server.handlers.neighbours import NeighbourTraffic

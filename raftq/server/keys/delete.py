@@ -16,9 +16,9 @@ Rules:
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Corrupted, ReplicaDamaged
 from raftq.host import Group
 from raftq.limits import SECOND

@@ -18,11 +18,11 @@ Rules:
 
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import islice, pairwise
 from typing import Final, NamedTuple
 
 from raftq.batch import KEYS, Batch, column, read_header
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Corrupted, ProtocolError
 from raftq.queue.administration.unsettled import is_duplicate
 from raftq.queue.state.partition import Partition

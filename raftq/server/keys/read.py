@@ -25,10 +25,10 @@ Rules:
 import asyncio
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raftq.batch import DEDUP, Batch, read_header
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Busy, Corrupted, InvalidArgument, ReplicaDamaged
 from raftq.host import Group
 from raftq.limits import KIB, MIB, SECOND

@@ -15,11 +15,10 @@ Rules:
 4. A job that fails is tried again, and never passed over. It would leave messages or keys behind for ever.
 """
 
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 from raftq import levels
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Corrupted, NotInstalled
 from raftq.host import Group
 from raftq.ids import Micros, QueueId

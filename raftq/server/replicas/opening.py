@@ -11,8 +11,8 @@ The node's other groups serve meanwhile.
 
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from dataclasses import dataclass
 
-from raftq.deferred_dataclass import dataclass
 from raftq.env import Disk
 from raftq.host.repair.rereader import unreadable_error
 from raftq.ids import GroupId, Micros

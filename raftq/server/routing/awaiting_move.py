@@ -14,10 +14,9 @@ Rules:
 
 from asyncio import TimerHandle
 from collections.abc import Callable
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import RaftqError
 from raftq.host import Group
 from raftq.ids import Partition, QueueId

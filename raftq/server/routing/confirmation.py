@@ -5,10 +5,10 @@ The node gets the metadata version by a linearizable read, and waits until it ha
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import ProtocolError
 from raftq.host.delays.monitor import AdaptiveTimer
 from raftq.ids import METADATA_GROUP

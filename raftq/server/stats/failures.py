@@ -10,11 +10,10 @@ leader remembers them.
 
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from itertools import chain, islice, pairwise
 from typing import Final, NamedTuple
 
-from raftq.deferred_dataclass import dataclass
 from raftq.endings import FAILURES
 from raftq.failures import UNKNOWN_TASK
 from raftq.flow_queues import holds_flows

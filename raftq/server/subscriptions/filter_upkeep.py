@@ -9,11 +9,10 @@ entries compares its other filters too.
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftq import levels
-from raftq.deferred_dataclass import dataclass
 from raftq.host import Group
 from raftq.ids import RECOVERY_TERMS, Micros, QueueId
 from raftq.limits import SECOND

@@ -21,11 +21,10 @@ Rules:
 """
 
 from collections.abc import Callable, Coroutine
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
 from raftq import levels
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import RETRY_SOON_SECONDS, Busy, ConnectionFailed, NoQuorum, RaftqError
 from raftq.host import Group
 from raftq.ids import GroupId, Micros, QueueId

@@ -7,10 +7,10 @@ millisecond.
 """
 
 from collections.abc import Generator, Iterator
+from dataclasses import dataclass
 from itertools import compress
 from typing import Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.storage.kept.files import DamagedBatches
 from raftq.storage.kept.format import TABLE_ROW_BYTES, KeptFile, KeptPiece, PieceTable
 from raftq.storage.kept.live import FindLive, LiveOffsets, count_offsets

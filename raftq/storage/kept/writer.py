@@ -16,10 +16,10 @@ Rules:
 import errno
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftq.deferred_dataclass import dataclass
 from raftq.env import Disk, File
 from raftq.limits import KIB, MIB
 from raftq.storage.kept.format import (

@@ -4,7 +4,7 @@ A request's type is a TypedDict, whose annotations give each field's shape and b
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import KW_ONLY
+from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
 from typing import (
     Annotated,
@@ -22,7 +22,6 @@ from typing import (
     get_type_hints,
 )
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import InvalidArgument
 from raftq.ids import GroupId, QueueId
 from raftq.levels import Rule

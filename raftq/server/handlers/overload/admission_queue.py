@@ -22,9 +22,9 @@ Rules:
 
 from collections import Counter, deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
 
-from raftq.deferred_dataclass import dataclass
 from raftq.errors import Busy
 from raftq.host import CommitWindow
 from raftq.ids import NEVER
