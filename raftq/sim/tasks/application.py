@@ -73,6 +73,9 @@ class _Bodies:
         history.runs.append(run)
         try:
             await self._work(history.calls[token], run, job)
+        except Exception as error:
+            run.error = repr(error)
+            raise
         finally:
             run.ended = recorder.now()
         run.ending = fate = self._next_fate(history.calls[token])
@@ -84,8 +87,8 @@ class _Bodies:
     async def _work(self, call: Call, run: Run, job: Context) -> None:
         if call.declared.acks_early:
             assert job.message is not None
+            run.may_have_acked = True
             await _ack(job.message)
-            run.has_acked = True
         if call.flow is not None:
             run.previous = [await each.aresult(0) for each in await job.aprevious()]
         if call.rows:

@@ -90,6 +90,8 @@ class Users:
             "group": self._choose.choice(_GROUPS),
         }
         [fates] = self._choose.choices(list(_FATES), list(_FATES.values()))
+        if task == "export":  # Progress matters only to a later run.
+            fates = self._choose.choice(list(_FATES))
         return Call(
             token=next(self._tokens),
             task=task,

@@ -36,6 +36,8 @@ def _check_run(history: History, verdict: Verdict, run: Run) -> None:
     # A parameter that the call does not name has its default, which is 0 or False.
     is_faithful = all(value == call.values.get(name, 0) for name, value in run.values.items())
     verdict.require("values arrive", is_faithful, run, f"{call.values} ran as {run.values}")
+    is_served = not run.error or causes.may_be_lost(history, run)
+    verdict.require("a task's own calls succeed", is_served, run, run.error)
     is_hurried = any(
         command.kind in {"run_now", "retry"} and command.began <= run.began
         for command in causes.commands_for(history, call)
@@ -121,7 +123,7 @@ def _check_stop(history: History, verdict: Verdict, command: Command) -> None:
     is_in_flight = any(
         run.began < command.began
         and command.ended < run.ended
-        and not run.has_acked
+        and not run.may_have_acked
         and not causes.may_be_lost(history, run)
         for run in runs
     )

@@ -75,7 +75,9 @@ class Run:
     ended: float = math.inf
     ending: Fate | Literal["interrupted"] = "interrupted"
     """A run is interrupted by an exception that raftq raises in it, or by its worker's end."""
-    has_acked: bool = False
+    error: str = ""
+    """What a call to raftq has raised in the task."""
+    may_have_acked: bool = False
     previous: list[object] | None = None
     """The results of the flow's previous step, once the task has read them."""
     resumed: Report | None = None
