@@ -9,6 +9,7 @@ import itertools
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -43,6 +44,7 @@ _UNKNOWN_TASK_TIMEOUTS: Final = (8, 8, 3_600)
 _GAPS_SECONDS: Final = (0.6 * DAY, 3 * DAY, 3 * DAY)
 """The shorter one puts a flow's send in doubt, but lets no result lapse. Progress lasts for two longer ones."""
 _COMMANDS: Final[tuple[CommandKind, ...]] = ("abort", "abort", "cancel", "run_now", "retry")
+_AIM_SECONDS: Final = 0.008
 _ENDING_SECONDS: Final = 120
 _RETRIES_MAX: Final = 4
 """A flow can need several: its retry finds a member that is aborted, and the next one replaces that."""
@@ -173,7 +175,8 @@ class TaskRun:
 
     async def _inject_fault(self) -> None:
         operations, choose = self._operations, self._choose
-        await asyncio.sleep(choose.uniform(0, 2))
+        await asyncio.sleep(choose.uniform(0, 1))
+        await self._aim()
         host = choose.choice(operations.hosts)
         seconds = choose.uniform(0.5, 2 * VISIBILITY_TIMEOUT)
         match choose.choice(("end", "end", "freeze", "cut", "node")):
@@ -186,6 +189,13 @@ class TaskRun:
                 await operations.cut_off(host, seconds)
             case _:
                 await operations.restart_node(choose.choice(operations.site.nodes), seconds / 2)
+
+    async def _aim(self) -> None:
+        """Wait until just after a run's end, when results are stored, jobs are settled and steps are sent."""
+        self.recorder.has_run_ended.clear()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.recorder.has_run_ended.wait(), 1)
+        await asyncio.sleep(self._choose.uniform(0, _AIM_SECONDS))
 
     async def _end_worker(self, host: str) -> None:
         if self._choose.randrange(2):
@@ -237,8 +247,8 @@ class TaskRun:
     async def gap(self) -> None:
         """Workers end in the middle of their work, and everything stands still for hours or days."""
         await self._work(2)
-        for host in self._operations.hosts:
-            await self._end_worker(host)
+        await self._aim()
+        await together(map(self._end_worker, self._operations.hosts))
         await self._end_stories()
         self._process.pause()
         await self._operations.stand_still(self._choose.choice(_GAPS_SECONDS))

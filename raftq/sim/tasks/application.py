@@ -3,7 +3,7 @@
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
@@ -36,6 +36,7 @@ class Recorder:
     history: History
     now: Callable[[], float]
     choose: random.Random
+    has_run_ended: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class Service(NamedTuple):
@@ -79,6 +80,7 @@ class _Bodies:
         finally:
             run.ended = recorder.now()
         run.ending = fate = self._next_fate(history.calls[token])
+        recorder.has_run_ended.set()
         if fate != "succeeded":
             error = _ERRORS[fate]()
             raise error

@@ -136,7 +136,9 @@ def _has_lapsed(history: History, verdict: Verdict, look: Look) -> bool:
     call = history.calls[look.token]
     by = look.ended - DAY if call.declared.keeps_result else look.ended
     is_old = any(each.began <= look.ended - DAY for each in history.sharing_job(call))
-    has_acked = any(run.may_have_acked and run.began <= by for run in causes.runs_for(history, call))
+    has_acked = any(
+        run.may_have_acked and run.began <= by for run in causes.runs_for(history, call)
+    )
     is_forwarded = history.configuration.has_dead_letter_queue and may_be_dead(
         history, verdict, call, look.ended
     )
