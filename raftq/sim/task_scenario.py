@@ -45,7 +45,7 @@ _GAPS_SECONDS: Final = (0.6 * DAY, 3 * DAY, 3 * DAY)
 """The shorter one puts a flow's send in doubt, but lets no result lapse. Progress lasts for two longer ones."""
 _COMMANDS: Final[tuple[CommandKind, ...]] = ("abort", "abort", "cancel", "run_now", "retry")
 _AIM_SECONDS: Final = 0.008
-_ENDING_SECONDS: Final = 120
+_ENDING_SECONDS: Final = 300
 _RETRIES_MAX: Final = 4
 """A flow can need several: its retry finds a member that is aborted, and the next one replaces that."""
 _ALARM_SECONDS: Final = 2 * VISIBILITY_TIMEOUT
@@ -298,6 +298,10 @@ class TaskRun:
         for call in history.calls.values():
             if call.flow is not None and call.flow not in succeeded:
                 self._begin(self._see_to_end(call))
+        await self._end_stories()
+        for call in history.calls.values():
+            if call.job_id not in {None, self._users.job_id(call)}:
+                self._begin(self._users.look(call))
         await self._end_stories()
         await asyncio.sleep(_ALARM_SECONDS)
 

@@ -3,18 +3,24 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from raftq.calls import aborts, finding
+from raftq.calls import aborts, finding, returns
 from raftq.calls.finding import JobFinder
+from raftq.calls.flows.state import FailedMember
+from raftq.calls.job_state import JobState
+from raftq.calls.records import ResultLogs
+from raftq.client.consuming import scheduler
 from raftq.jobs.core import arguments, attempts
 from raftq.jobs.core.abort_watch import AbortWatch
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import TaskDefinition
-from raftq.jobs.flows import runner
+from raftq.jobs.flows import endings, runner, successes
 from raftq.jobs.flows.sending import FlowCalls
 from raftq.jobs.on_failure import FailureSender
+from raftq.jobs.outcomes import JobOutcome
 from raftq.jobs.task import Task
 from raftq.jobs.unique import UniqueSender
 from raftq.sim.task_scenario import TaskRun
+from raftq.worker.control import JobControl
 
 
 class PlantedBug(NamedTuple):
@@ -43,13 +49,43 @@ def at_position(finder, job_id):
     return finder.at(finding._place_of(job_id))
 
 
-def failure_passes(job_id, call, status, records, ending_of=runner.ending_of):
+def failure_passes(job_id, call, status, records, ending_of=endings.ending_of):
     ending = ending_of(job_id, call, status, records)
-    is_failed = isinstance(ending, runner.FailedMember)
-    return runner.JobOutcome(task=call.task, id=job_id) if is_failed else ending
+    is_failed = isinstance(ending, FailedMember)
+    return JobOutcome(task=call.task, id=job_id) if is_failed else ending
+
+
+async def give_up_in_time(flow, problem, leave=runner.FlowRunner._leave_to_others):
+    since = flow._journal.state.blocked_since
+    if since and runner.now(flow._client) - since >= flow._services.unknown_task_timeout:
+        raise runner.CannotSend(problem)
+    await leave(flow, problem)
+
+
+async def state_in_queue(_logs, job):
+    return JobState(job.state), ""
 
 
 RELEASED_BUGS = {
+    "a suspect holds all slots": PlantedBug(
+        scheduler, "ISOLATION_SECONDS", 1e6, "a free slot is used", TaskRun.repeated_crashes
+    ),
+    "another service's worker ends a flow": PlantedBug(
+        runner.FlowRunner,
+        "_leave_to_others",
+        give_up_in_time,
+        "a flow's death has a cause",
+        TaskRun.absence,
+    ),
+    "a superseded attempt runs on": PlantedBug(
+        JobControl, "supersede", returning(None), "a superseded run stops", TaskRun.takeover
+    ),
+    "a copy starts without progress": PlantedBug(
+        returns, "first_job_header", returning({}), "a run resumes"
+    ),
+    "the tools take an early ack for a success": PlantedBug(
+        ResultLogs, "state_of", state_in_queue, "a job has one state"
+    ),
     "an argument moves to another parameter": PlantedBug(
         arguments, "misfit_of_order", returning(None), "values arrive", TaskRun.deploy
     ),
@@ -86,7 +122,7 @@ INVENTED_BUGS = {
         attempts, "is_last_attempt", returning(False), "attempts are limited"
     ),
     "a flow passes a failed member": PlantedBug(
-        runner, "ending_of", failure_passes, "a step follows the last one's success"
+        successes, "ending_of", failure_passes, "a step follows the last one's success"
     ),
     "a flow's on_failure is not sent": PlantedBug(
         FlowCalls, "send_on_failure", resolving_to(None), "a dead flow has its on_failure"

@@ -58,7 +58,14 @@ class _Bodies:
     def raise_alarm(self, token: int, **values: object) -> None:
         failure = current().failure
         job_id = None if failure is None else failure.job_id
-        self._recorder.history.alarms.append(Alarm(token, job_id, values, self._recorder.now()))
+        alarm = Alarm(
+            token=token,
+            job_id=job_id,
+            own_job_id=current().id,
+            values=values,
+            at=self._recorder.now(),
+        )
+        self._recorder.history.alarms.append(alarm)
 
     async def run(self, token: int, **values: object) -> str:
         recorder, job = self._recorder, current()

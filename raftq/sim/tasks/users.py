@@ -234,6 +234,8 @@ class Users:
         job_id = self.job_id(call)
         if job_id is None:
             return None
+        if call.job_id is not None and not is_last and self._choose.randrange(2):
+            job_id = call.job_id  # An application keeps that id, whatever copies a retry has made.
         began = self._recorder.now()
         said = await self._said(call, job_id, 0)
         before = after = await self._shown(job_id)

@@ -5,6 +5,7 @@
     views.py       rules for what `Job` and the tools say
     sharing.py     rules for calls with a common key, dedup id or `unique` value
     progress.py    rules for reports
+    stops.py       rules for cancellations and aborts
     attempts.py    rules for when a task runs and with which values, and for its `on_failure`
     causes.py      what in a history can explain a repeated run, a death or a cancellation
     verdict.py     collects violations, and counts the uses of rules and allowances

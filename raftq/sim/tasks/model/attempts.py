@@ -6,11 +6,9 @@ from typing import Final
 from raftq.sim.tasks.model import causes
 from raftq.sim.tasks.model.allowances import Allowance
 from raftq.sim.tasks.model.catalog import DAY, DELIVERY_LIMIT, SLOTS
-from raftq.sim.tasks.model.history import Alarm, Call, Command, History, Run, WorkerLife
+from raftq.sim.tasks.model.history import Alarm, Call, History, Run, WorkerLife
 from raftq.sim.tasks.model.verdict import Verdict
 
-LEARNING_SECONDS: Final = 1.5
-"""A worker learns of an abort within this time."""
 _START_SECONDS: Final = 3
 """A ready job starts within this time if a worker has a free slot."""
 _ISOLATION_SECONDS: Final = 40 + _START_SECONDS
@@ -23,9 +21,6 @@ def check_attempts(history: History, verdict: Verdict) -> None:
     for call in history.calls.values():
         _check_repeats(history, verdict, call)
         _check_start(history, verdict, call)
-    for command in history.commands:
-        if command.is_stop and not history.calls[command.token].is_flow:
-            _check_stop(history, verdict, command)
     for alarm in history.alarms:
         if not history.calls[alarm.token].is_flow:
             _check_alarm(history, verdict, alarm)
@@ -113,37 +108,6 @@ def _has_free_slot(history: History, worker: WorkerLife, start: float, end: floa
     moments = [start, *(run.began for run in runs if start < run.began < end)]
     busiest = max(sum(run.began <= moment < run.ended for run in runs) for moment in moments)
     return worker.began <= start and end <= worker.ended and busiest < SLOTS
-
-
-def _check_stop(history: History, verdict: Verdict, command: Command) -> None:
-    runs = history.runs_of_job(command.job_id)
-    if command.is_confirmed:
-        check_stopped(history, verdict, command, runs)
-        return
-    is_in_flight = any(
-        run.began < command.began
-        and command.ended < run.ended
-        and not run.may_have_acked
-        and not causes.may_be_lost(history, run)
-        for run in runs
-    )
-    if command.kind != "abort" or not is_in_flight:
-        return
-    deadline = command.ended + LEARNING_SECONDS
-    for run in runs:
-        is_stopped = run.ended <= deadline or verdict.allows(
-            Allowance.LOST_ATTEMPT_RUNS_ON, causes.may_be_lost(history, run)
-        )
-        verdict.require("an abort stands", is_stopped, command, run)
-
-
-def check_stopped(history: History, verdict: Verdict, command: Command, runs: list[Run]) -> None:
-    """Require that none of the runs outlasts a stop that was confirmed."""
-    late = [run for run in runs if run.ended > command.ended]
-    is_stopped = not late or verdict.allows(
-        Allowance.LOST_ATTEMPT_RUNS_ON, all(causes.may_be_lost(history, run) for run in late)
-    )
-    verdict.require("nothing runs after a stop", is_stopped, command, *late)
 
 
 def _check_alarm(history: History, verdict: Verdict, alarm: Alarm) -> None:

@@ -40,6 +40,16 @@ def has_gap(history: History, start: float, end: float, *, seconds: float) -> bo
     return sum(gap.ended - gap.began for gap in gaps) >= seconds
 
 
+def has_worker(history: History, call: Call, start: float, end: float) -> bool:
+    """Return whether a worker may have had the call's job at some moment of this time."""
+    return any(
+        worker.service == call.declared.service
+        and worker.began <= end
+        and start <= worker.ended + RECOVERY_SECONDS
+        for worker in history.workers
+    )
+
+
 def commands_for(history: History, call: Call) -> list[Command]:
     """Return the commands that can reach the call's job: its own, and those for its flow."""
     tokens = {call.flow, *(each.token for each in history.sharing_job(call))}

@@ -1,12 +1,13 @@
 """The model's rules for flows: the order of their steps, their endings, their `on_failure`, and aborts."""
 
 import itertools
+import math
 
 from raftq.sim.tasks.model import causes
 from raftq.sim.tasks.model.allowances import Allowance
-from raftq.sim.tasks.model.attempts import check_stopped
 from raftq.sim.tasks.model.catalog import DAY
 from raftq.sim.tasks.model.history import Call, Command, History, Look
+from raftq.sim.tasks.model.stops import LEARNING_SECONDS, check_stopped
 from raftq.sim.tasks.model.verdict import Verdict
 from raftq.sim.tasks.model.views import may_be_dead
 
@@ -68,8 +69,31 @@ def _check_stop(history: History, verdict: Verdict, command: Command) -> None:
             if not causes.is_retried(history, member, command.began, run.began)
         ]
         check_stopped(history, verdict, command, runs)
-    if command.kind != "abort":
+    if command.kind == "abort":
+        _check_later_steps(history, verdict, command)
+        _check_present_step(history, verdict, command)
+
+
+def _check_present_step(history: History, verdict: Verdict, command: Command) -> None:
+    """The members of a flow that cannot be dead stop soon, also those that are being sent."""
+    flow = history.calls[command.token]
+    deadline = command.ended + 2 * LEARNING_SECONDS
+    may_be_dead = _may_have_died(history, Verdict(), flow, command.ended)
+    if may_be_dead or causes.faults_between(history, command.began, deadline):
         return
+    for member in history.members(flow):
+        for run in history.runs_of(member.token):
+            if run.began > command.ended and not causes.is_retried(
+                history, member, command.began, run.began
+            ):
+                is_brief = verdict.allows(
+                    Allowance.STEP_STARTS_DESPITE_ABORT, run.ended <= deadline
+                )
+                verdict.require("an aborted flow's members stop", is_brief, command, run)
+
+
+def _check_later_steps(history: History, verdict: Verdict, command: Command) -> None:
+    flow = history.calls[command.token]
     for before, step in itertools.pairwise(flow.steps):
         if all(
             causes.has_succeeded(history, history.calls[token], command.ended) for token in before
@@ -136,6 +160,14 @@ def _check_alarms(history: History, verdict: Verdict, flow: Call) -> None:
         command.kind == "retry" and command.is_confirmed and command.token == flow.token
         for command in history.commands
     )
+    sends = len({alarm.own_job_id for alarm in alarms})
+    is_repeated = sends > deaths and not verdict.allows(
+        Allowance.FLOW_ON_FAILURE_TWICE, causes.has_gap(history, flow.began, math.inf, seconds=DAY)
+    )
+    if sends:
+        verdict.require(
+            "a flow's on_failure is sent once", not is_repeated, flow, f"{deaths} deaths", *alarms
+        )
     if deaths:
         verdict.require(
             "a dead flow has its on_failure",

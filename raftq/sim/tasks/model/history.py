@@ -105,6 +105,7 @@ class Alarm(NamedTuple):
 
     token: int
     job_id: str | None
+    own_job_id: str
     values: dict[str, object]
     at: float
 

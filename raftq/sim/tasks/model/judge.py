@@ -5,12 +5,20 @@ from raftq.sim.tasks.model.flows import check_flows
 from raftq.sim.tasks.model.history import History
 from raftq.sim.tasks.model.progress import check_progress
 from raftq.sim.tasks.model.sharing import check_sharing
+from raftq.sim.tasks.model.stops import check_stops
 from raftq.sim.tasks.model.verdict import Verdict
 from raftq.sim.tasks.model.views import check_views
 
 
 def judge(history: History) -> Verdict:
     verdict = Verdict()
-    for check in (check_attempts, check_progress, check_sharing, check_views, check_flows):
+    for check in (
+        check_attempts,
+        check_stops,
+        check_progress,
+        check_sharing,
+        check_views,
+        check_flows,
+    ):
         check(history, verdict)
     return verdict

@@ -59,6 +59,11 @@ def _check_dedup_id(history: History, verdict: Verdict, earlier: Call, later: Ca
     is_same_job = earlier.job_id == later.job_id
     if later.ended - opened < DAY:
         verdict.require("a dedup id has one job", is_same_job, earlier, later)
+        is_cancelled = any(
+            command.is_stop and command.is_confirmed and command.ended < later.began
+            for command in causes.commands_for(history, earlier)
+        )
+        verdict.allows(Allowance.DEDUP_ID_OUTLASTS_CANCEL, is_same_job and is_cancelled)
         have_both_run = history.runs_of(earlier.token) and history.runs_of(later.token)
         verdict.require("a dedup id has one job", not have_both_run, earlier, later)
     elif later.began - opened > 2 * DAY:
@@ -101,16 +106,8 @@ def _check_absorption(history: History, verdict: Verdict, call: Call, group: lis
             verdict.allows(Allowance.EXTRA_JOB_IF_OLD, call.ended - waiting.began >= DAY)
             or verdict.allows(Allowance.EXTRA_JOB_IF_CLASS_CHANGED, is_mixed)
             or verdict.allows(
-                Allowance.EXTRA_JOB_IF_PREFETCHED, is_due and _has_worker(history, waiting, call)
+                Allowance.EXTRA_JOB_IF_PREFETCHED,
+                is_due and causes.has_worker(history, call, waiting.began, call.ended),
             )
         )
         verdict.require("a waiting job absorbs a call", is_excused, waiting, call)
-
-
-def _has_worker(history: History, waiting: Call, call: Call) -> bool:
-    return any(
-        worker.service == call.declared.service
-        and worker.began <= call.ended
-        and waiting.began <= worker.ended + causes.RECOVERY_SECONDS
-        for worker in history.workers
-    )

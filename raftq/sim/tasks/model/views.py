@@ -1,10 +1,14 @@
 """The model's rules for what `Job` and the tools say: it is true, final once it is final, and the same in both."""
 
+from typing import Final
+
 from raftq.sim.tasks.model import causes
 from raftq.sim.tasks.model.allowances import Allowance
 from raftq.sim.tasks.model.catalog import DAY
-from raftq.sim.tasks.model.history import Call, History, Look
+from raftq.sim.tasks.model.history import Call, History, Look, Outcome
 from raftq.sim.tasks.model.verdict import Verdict
+
+_ERROR_NAMES: Final = {"failed": "ConnectionError", "rejected": "PermissionError"}
 
 
 def check_views(history: History, verdict: Verdict) -> None:
@@ -40,9 +44,18 @@ def _check_agreement(history: History, verdict: Verdict, look: Look) -> None:
     agrees = (
         look.outcome == after
         or _is_awaiting_outcome(history, verdict, look)
-        or verdict.allows(Allowance.OLD_JOB_STAYS_DEAD, has_copy and look.outcome == "failed")
+        or (has_copy and look.outcome == "failed" and _may_stay_dead(verdict, call, after))
     )
     verdict.require("a job has one state", agrees, call, look, f"the tool shows {after}")
+
+
+def _may_stay_dead(verdict: Verdict, call: Call, copy: Outcome) -> bool:
+    """Return whether a `Job` may be dead although the tools have found its copy in another state."""
+    declared = call.declared
+    has_link = declared.keeps_result and not (declared.has_dedup_id or declared.is_unique)
+    return verdict.allows(Allowance.OLD_JOB_STAYS_DEAD, copy != "succeeded") or verdict.allows(
+        Allowance.OLD_JOB_MISSES_SUCCESS, not has_link
+    )
 
 
 def _is_awaiting_outcome(history: History, verdict: Verdict, look: Look) -> bool:
@@ -99,6 +112,7 @@ def _check_outcome(history: History, verdict: Verdict, look: Look) -> None:
             "a death has a cause", may_be_dead(history, verdict, call, look.ended), call, look
         )
         _check_on_failure(history, verdict, look)
+        _check_error(history, verdict, look)
     elif look.outcome == "forgotten":
         is_lapsed = _is_awaiting_outcome(history, verdict, look) or _has_lapsed(
             history, verdict, look
@@ -148,6 +162,28 @@ def _has_lapsed(history: History, verdict: Verdict, look: Look) -> bool:
         or causes.is_asked_to_stop(history, call, look.ended)
         or is_forwarded
     )
+
+
+def _check_error(history: History, verdict: Verdict, look: Look) -> None:
+    """A job that is dead by its own runs has the last one's error."""
+    call = history.calls[look.token]
+    runs = [run for run in history.runs_of_job(look.job_id) if run.began <= look.ended]
+    is_disturbed = causes.faults_between(history, call.began, look.ended)
+    is_plain = not (
+        call.declared.expires or call.declared.may_not_fit or causes.commands_for(history, call)
+    )
+    if not runs or is_disturbed or not is_plain or runs[-1].may_have_acked:
+        return
+    is_rejected = runs[-1].ending == "rejected"
+    has_error = _ERROR_NAMES.get(runs[-1].ending, "") in look.error or verdict.allows(
+        Allowance.FORWARDING_LOSES_ERROR,
+        look.reason == "forwarded" and not call.declared.keeps_result,
+    )
+    has_reason = look.reason in {
+        "forwarded",
+        "rejected" if is_rejected else "delivery_limit",
+    } or verdict.allows(Allowance.OWN_LIMIT_READS_AS_REJECTED, look.reason == "rejected")
+    verdict.require("a dead job tells why", has_error and has_reason, look, runs[-1])
 
 
 def _check_on_failure(history: History, verdict: Verdict, look: Look) -> None:
