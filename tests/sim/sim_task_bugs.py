@@ -78,7 +78,7 @@ RELEASED_BUGS = {
         TaskRun.absence,
     ),
     "a superseded attempt runs on": PlantedBug(
-        JobControl, "supersede", returning(None), "a superseded run stops", TaskRun.takeover
+        JobControl, "raise_if_lost", returning(None), "a superseded run stops", TaskRun.takeover
     ),
     "a copy starts without progress": PlantedBug(
         returns, "first_job_header", returning({}), "a run resumes"
