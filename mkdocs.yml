@@ -213,6 +213,7 @@ nav:
       - Storage format: STORAGE_FORMAT.md
       - Simulator: simulator.md
       - Simulated workloads: simulator/workloads.md
+      - Simulated tasks: simulator/tasks.md
       - Simulated time bounds: simulator/timing.md
       - Chaos testing: chaos.md
       - Model checking: model.md

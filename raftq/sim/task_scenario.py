@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final
 from unittest.mock import patch
 
+from raftq.sim.checks.replication import ViolationError
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.run import SimResult, simulation, violations_of, wait_until
@@ -93,7 +94,8 @@ class TaskRun:
 
     async def _end_stories(self) -> None:
         stories, self._stories = self._stories, []
-        await asyncio.gather(*stories)
+        if stories and (await asyncio.wait(stories, timeout=2 * _ENDING_SECONDS))[1]:
+            raise ViolationError("a user's call hangs")
 
     async def _work(self, seconds: float) -> None:
         """Let users begin something about twice a second."""
@@ -115,7 +117,8 @@ class TaskRun:
 
     async def _single_job(self) -> None:
         version = self._version()
-        call = self._users.draw_call(self._users.draw_task(version), version)
+        task = "export" if self._choose.random() < 0.15 else self._users.draw_task(version)
+        call = self._users.draw_call(task, version)
         await self._users.enqueue(call)
         await self._meddle(call)
 
@@ -365,11 +368,6 @@ def run_tasks(
         if fatal:
             return SimResult.of(loop, seed, run.nodes, fatal, dict(sorted(counters.items())))
         verdict = judge(history)
-        verdict.require(
-            "something happens",
-            counters["runs succeeded"] and counters["looks succeeded"],
-            "no job has succeeded",
-        )
         counters.update(verdict.counters)
         return SimResult.of(
             loop, seed, run.nodes, list(verdict.violations.values()), dict(sorted(counters.items()))

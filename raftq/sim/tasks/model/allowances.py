@@ -5,8 +5,8 @@ and yet a run is missing, extra or held up, or a value, state, result or progres
 A refusal, a cost, the meaning of an option and delivery at least once are none. A case counts once, however many
 pages name it, and each item of a list of cases counts.
 
-The model excuses a broken promise only through an allowance. No rule asks for one whose case the workload lacks,
-so that case fails a run.
+A rule names the allowance through which it excuses a broken promise, and a run counts each use. No rule names the
+others: the workload lacks their cases, or the model makes no demand there.
 """
 
 from enum import Enum, unique
@@ -18,7 +18,6 @@ _FLOWS: Final = "reference/flows.md"
 _ABORTS: Final = "reference/aborts.md"
 _WORKERS: Final = "reference/workers.md"
 _FAILURES_GUIDE: Final = "guide/tasks/failures.md"
-_PROGRESS_GUIDE: Final = "guide/tasks/progress.md"
 _ABORTING_GUIDE: Final = "guide/tasks/aborting.md"
 _CANCELLING_GUIDE: Final = "guide/tasks/cancelling.md"
 
@@ -36,6 +35,8 @@ class Allowance(Enum):
     OWN_LIMIT_READS_AS_REJECTED = _TASKS, "is dead with the reason `rejected`"
     LOST_ATTEMPT_RUNS_ON = _GUARANTEES, "may still be running"
     SUSPECT_HOLDS_SLOTS = _WORKERS, "starts nothing else"
+    SUSPECT_TAKES_BLAME = _WORKERS, "another job's crash can then count against a long suspect"
+    SUSPECT_WAITS_FOR_SUSPECT = _WORKERS, "those that need isolation still wait"
     MIRROR_IGNORES_RUN_NOW = _TASKS, "keep a scheduled job's original time"
 
     # Dedup ids and unique jobs.
@@ -48,6 +49,7 @@ class Allowance(Enum):
     EXTRA_JOB_IF_PREFETCHED = _TASKS, "is prefetched by a worker"
     EXTRA_JOB_IF_POSTPONED = _TASKS, "- waits for a newer worker"
     EXTRA_JOB_IF_UNFIT = _TASKS, "no longer fits the task's parameters"
+    EXTRA_JOB_IF_ENCRYPTED = _TASKS, "is encrypted and may have a renamed one"
     EXTRA_JOB_IF_CLASS_CHANGED = _TASKS, "has an argument whose class has changed"
     EXTRA_JOB_IF_OLD = _TASKS, "is older than `results_ttl`"
     EXTRA_JOB_IF_OFTEN_DELIVERED = _TASKS, "has had more deliveries than"
@@ -55,7 +57,9 @@ class Allowance(Enum):
 
     # Deploys.
     UNFIT_JOB_FAILS_IN_THE_END = _TASKS, "Then it fails like any other"
-    NEW_PARAMETER_TAKES_ARGUMENT = _TASKS, "looks like a rename"
+    NEW_PARAMETER_TAKES_ARGUMENT = _TASKS, "because that looks like a new name"
+    REMOVAL_UNSEEN_WITHOUT_LIST = _TASKS, "has no list, so the third and fourth jobs run"
+    UNNAMED_ARGUMENTS_GO_BY_POSITION = _TASKS, "Its arguments go by position"
     CHANGED_VALIDATOR_FAILS_JOB = _TASKS, "After a changed validator, it fails"
     REMOTE_MEMBER_READ_BY_VALUE = _TASKS, "do not give a removed member's number"
     DIGEST_IS_UNREADABLE = _TASKS, "A reader whose classes have changed then cannot read it"
@@ -97,26 +101,24 @@ class Allowance(Enum):
 
     # Progress.
     CRASH_LOSES_REPORTS = _GUARANTEES, "A crash loses the reports"
-    ATTEMPTS_OVERLAP = _PROGRESS_GUIDE, "Two attempts can overlap"
-    COPY_HAS_NO_PROGRESS = _ABORTS, "is a new job, without progress"
-    LAST_REPORT_HOLDS_SLOT = _ABORTS, "waits up to ten seconds for its last report"
+    ATTEMPTS_OVERLAP = _ABORTS, "its attempt runs on until it has reconnected"
+    LAST_REPORT_HOLDS_KEY = _ABORTS, "is settled only after its last report is stored"
     FORK_LOSES_REPORTS = _ABORTS, "has forked are not stored"
     PROGRESS_BLOCKS_LOOP = _ABORTS, "blocks the other async tasks"
 
     # Flows.
     CALLS_IN_DOUBT = _FLOWS, '"may have been sent"'
-    SUCCESS_FORGOTTEN = _FLOWS, "Workers are absent for most of `results_ttl`"
-    SUCCESS_NEVER_COPIED = _FLOWS, "Members run where no worker takes flows"
+    SUCCESS_FORGOTTEN = _FLOWS, "If none runs for most of `results_ttl`"
+    SUCCESS_NEVER_COPIED = _FLOWS, "Any worker that takes flows copies it"
     EARLY_ACK_KILLS_FLOW = _FLOWS, "without an outcome, the flow is dead"
-    UNDECLARED_MEMBER_PASSES_AT_ACK = _FLOWS, "goes on, unless a failure is stored by then"
-    RETURNED_MEMBER_IS_NOT_AWAITED = _FLOWS, "unless it returns from a `dead_letter_queue`"
-    UNSENDABLE_MEMBER_KILLS_FLOW = _FLOWS, "waits for another worker for `unknown_task_timeout`"
+    UNDECLARED_MEMBER_PASSES_AT_ACK = _FLOWS, "goes on unless a failure is stored by then"
+    RETURNED_MEMBER_IS_NOT_AWAITED = _FLOWS, "It does not wait for one that returns"
+    UNSENDABLE_FLOW_PAUSES = _FLOWS, "pauses for up to two minutes"
     FLOW_ON_FAILURE_UNSENT = _FLOWS, "If it cannot be sent, the flow's error says so"
     FLOW_ON_FAILURE_TWICE = _FLOWS, "It can be enqueued twice"
     STEP_STARTS_DESPITE_ABORT = _GUARANTEES, "its jobs may start before they are aborted"
     ABORTED_FLOW_SUCCEEDS = _FLOWS, "it may succeed"
-    ABORT_IN_DOUBT_NEEDS_WORKER = _FLOWS, "unless a step is in doubt"
-    PLAIN_REDRIVE_DIES_AGAIN = _FLOWS, "the flow dies again"
+    ABORT_IN_DOUBT_NEEDS_WORKER = _FLOWS, "A worker then cancels the flow once that queue has space"
+    PLAIN_REDRIVE_DIES_AGAIN = _FLOWS, "is enough once all its failed members are redriven"
     PURGE_LEAVES_MEMBERS = _FLOWS, "the members that are sent go on"
     DELETED_JOURNAL_RESTARTS_FLOW = _FLOWS, "A flow whose journal is deleted begins again"
-    PREVIOUS_HAS_NO_PROGRESS = _FLOWS, "have no `progress()`"

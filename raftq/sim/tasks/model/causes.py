@@ -83,13 +83,14 @@ def first_due(history: History, call: Call) -> float:
 
 
 def has_spent_attempts(history: History, call: Call, by: float) -> bool:
-    """Return whether the job can be dead by its runs. Each fault may have cost it an attempt."""
+    """Return whether the job can be dead by its runs. A fault may have cost it an attempt."""
     runs = [run for run in runs_for(history, call) if run.began <= by]
     if any(run.ending == "rejected" or (run.may_have_acked and run.has_failed) for run in runs):
         return True
     start = min(each.began for each in history.sharing_job(call))
-    failures = sum(run.has_failed for run in runs)
-    return failures + len(faults_between(history, start, by)) >= DELIVERY_LIMIT and bool(runs)
+    failures = sum(run.has_failed or is_disturbed(history, run) for run in runs)
+    # A fault can also come between the record of a suspect's start and its task.
+    return failures + bool(faults_between(history, start, by)) >= DELIVERY_LIMIT
 
 
 def may_have_expired(history: History, call: Call, by: float) -> bool:

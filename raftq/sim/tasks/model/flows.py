@@ -130,6 +130,15 @@ def _check_outcome(history: History, verdict: Verdict, look: Look) -> None:
         )
 
 
+def _sent_members(history: History, flow: Call, by: float) -> list[Call]:
+    """Return the members of the steps that may have been sent by then."""
+    sent: list[Call] = []
+    for step in flow.steps:
+        if all(causes.has_succeeded(history, member, by) for member in sent):
+            sent += [history.calls[token] for token in step]
+    return sent
+
+
 def _may_have_died(history: History, verdict: Verdict, flow: Call, by: float) -> bool:
     members = history.members(flow)
     tokens = {member.token for member in members}
@@ -138,7 +147,8 @@ def _may_have_died(history: History, verdict: Verdict, flow: Call, by: float) ->
         for command in history.commands
     )
     # A member is sent no earlier than its flow, so its deadlines are no earlier than the model takes them to be.
-    if is_member_stopped or any(may_be_dead(history, verdict, member, by) for member in members):
+    sent = _sent_members(history, flow, by)
+    if is_member_stopped or any(may_be_dead(history, verdict, member, by) for member in sent):
         return True
     has_success = any(causes.has_succeeded(history, member, by - DAY) for member in members)
     has_crash = any(

@@ -21,4 +21,6 @@ def judge(history: History) -> Verdict:
         check_flows,
     ):
         check(history, verdict)
+    has_success = any(look.outcome == "succeeded" for look in history.looks)
+    verdict.require("something happens", has_success, "no job was seen to succeed")
     return verdict

@@ -72,6 +72,7 @@ def _check_overlap(history: History, verdict: Verdict, run: Run, later: Run) -> 
         fault
         for each in (run, later)
         for fault in causes.faults_between(history, run.began, end, each.worker)
+        if fault.kind in {"freeze", "outage"}
     ]
     start = max([later.reports[0][0], *(fault.ended for fault in faults)])
     is_brief = verdict.allows(

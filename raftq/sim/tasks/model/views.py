@@ -39,7 +39,7 @@ def _check_agreement(history: History, verdict: Verdict, look: Look) -> None:
     if "forgotten" in {look.outcome, after} and look.ended - call.began >= DAY:
         return  # The queue, the dead-letter queue and the results each forget at their own time.
     has_copy = history.configuration.has_dead_letter_queue and causes.is_retried(
-        history, call, call.began, look.ended
+        history, call, 0, look.ended
     )
     agrees = (
         look.outcome == after
@@ -78,7 +78,7 @@ def _check_finality(history: History, verdict: Verdict, look: Look, earlier: lis
     if look.outcome == "forgotten":
         return
     call = history.calls[look.token]
-    has_copy = call.flow is not None and causes.is_retried(history, call, call.began, look.ended)
+    has_copy = call.flow is not None and causes.is_retried(history, call, 0, look.ended)
     for command in history.commands:
         is_before = command.job_id == look.job_id and command.ended < look.began
         if is_before and command.is_stop and command.is_confirmed and not has_copy:

@@ -1,0 +1,83 @@
+"""The task layer keeps its guarantees in the simulator, and the model finds the planted bugs that break them."""
+
+import re
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from sim_task_bugs import INVENTED_BUGS, RELEASED_BUGS
+
+from raftq.sim.task_scenario import TaskRun, run_tasks
+from raftq.sim.tasks import model
+from raftq.sim.tasks.model.allowances import Allowance
+from raftq.sim.tasks.model.catalog import Configuration
+from raftq.sim.tasks.model.history import History
+from raftq.sim.tasks.model.judge import judge
+
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+MODEL_SOURCE = "".join(path.read_text() for path in Path(model.__file__).parent.glob("*.py"))
+BUGS = RELEASED_BUGS | INVENTED_BUGS
+BUGS_IN_CI = (
+    "an argument moves to another parameter",
+    "a superseded attempt runs on",
+    "a job is acknowledged without its result",
+    "a key is dropped",
+    "a tool finds a job by its position",
+)
+FURTHER_SEEDS = 100
+"""A change of timing redraws every run, so the search goes on beyond a bug's known seed."""
+
+pytestmark = pytest.mark.simulation
+
+
+@pytest.mark.parametrize("seed", [1, 12, 15])
+def test_a_seed_is_clean(seed):
+    result = run_tasks(seed)
+    assert result.violations == ()
+    assert result.counters["runs succeeded"] >= 10
+
+
+@pytest.mark.soak
+def test_a_campaign_is_clean_and_reaches_every_rule():
+    counters = Counter()
+    for seed in range(16, 66):
+        result = run_tasks(seed)
+        assert result.violations == (), seed
+        counters.update(result.counters)
+    rules = re.findall(r'verdict\.require\(\s*"([^"]+)"', MODEL_SOURCE)
+    assert [rule for rule in rules if not counters[f"checked {rule}"]] == []
+
+
+def test_a_seed_repeats_its_run():
+    episodes = (TaskRun.faults,)
+    first, second = run_tasks(1, episodes), run_tasks(1, episodes, table=True)
+    assert (first.trace_hash, first.counters) == (second.trace_hash, second.counters)
+
+
+def test_a_run_in_which_nothing_happens_fails():
+    history = History(Configuration(has_dead_letter_queue=False, unknown_task_timeout=8))
+    assert list(judge(history).violations) == ["something happens"]
+
+
+@pytest.mark.parametrize(
+    "name",
+    [name if name in BUGS_IN_CI else pytest.param(name, marks=pytest.mark.soak) for name in BUGS],
+)
+def test_a_planted_bug_is_found(name, monkeypatch):
+    bug = BUGS[name]
+    monkeypatch.setattr(bug.owner, bug.name, bug.replacement)
+    seeds = range(bug.seed, bug.seed + FURTHER_SEEDS)
+    results = (run_tasks(seed, (bug.episode,)) for seed in seeds)
+    assert any(text.startswith(f"{bug.rule}:") for each in results for text in each.violations)
+
+
+def test_the_manual_states_each_allowance():
+    missing = [each.name for each in Allowance if each.words not in (DOCS / each.page).read_text()]
+    assert missing == [], "update or remove these in raftq/sim/tasks/model/allowances.py"
+
+
+def test_the_manual_has_the_number_of_allowances():
+    page = (DOCS / "simulator" / "tasks.md").read_text()
+    named = set(re.findall(r"\bAllowance\.(\w+)", MODEL_SOURCE))
+    assert f"| today | {len(Allowance)} |" in page
+    assert f"| of those, named by a rule of the model | {len(named)} |" in page
