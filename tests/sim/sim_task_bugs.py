@@ -81,7 +81,7 @@ RELEASED_BUGS = {
         JobControl, "raise_if_lost", returning(None), "a superseded run stops", TaskRun.takeover
     ),
     "a copy starts without progress": PlantedBug(
-        returns, "first_job_header", returning({}), "a run resumes"
+        returns, "first_job_header", returning({}), "a run resumes", TaskRun.deploy
     ),
     "the tools take an early ack for a success": PlantedBug(
         ResultLogs, "state_of", state_in_queue, "a job has one state"

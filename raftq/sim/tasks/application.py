@@ -89,8 +89,8 @@ class _Bodies:
         run.ending = fate = self._next_fate(history.calls[token])
         recorder.has_run_ended.set()
         if fate != "succeeded":
-            error = _ERRORS[fate]()
-            raise error
+            failure = _ERRORS[fate]()
+            raise failure
         return run.result
 
     async def _work(self, call: Call, run: Run, job: Context) -> None:
@@ -112,8 +112,9 @@ class _Bodies:
         last = call.rows if self._next_fate(call) == "succeeded" else (first + call.rows) // 2
         for done in range(first + 1, last + 1):
             await asyncio.sleep(ROW_SECONDS)
-            job.report(done, of=call.rows, cursor=run.number)
+            # A report that raises may be stored all the same.
             run.reports.append((self._recorder.now(), Report(done, run.number)))
+            job.report(done, of=call.rows, cursor=run.number)
 
     def _next_fate(self, call: Call) -> Fate:
         history = self._recorder.history

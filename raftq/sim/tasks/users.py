@@ -17,7 +17,6 @@ from raftq.jobs import Job, Task
 from raftq.sim.tasks.application import ACTIONS, Recorder, Service, build_service
 from raftq.sim.tasks.model.catalog import (
     DELAY,
-    DELIVERY_LIMIT,
     FIRST_VERSION,
     FLOW,
     MAIL,
@@ -33,9 +32,9 @@ _FATES: Final[dict[tuple[Fate, ...], int]] = {
     ("snoozed", "failed", "snoozed", "failed"): 1,
     ("failed for long",): 1,
     ("rejected",): 2,
-    ("failed",) * (DELIVERY_LIMIT + 1): 1,
+    ("failed", "failed", "failed", "failed"): 1,
 }
-"""Each script and its weight."""
+"""Each script and its weight. The last has more failures than a job has attempts."""
 _ROWS: Final = 12
 _GROUPS: Final = ("a", "b")
 _TOOL_TIMEOUT_SECONDS: Final = 60
@@ -82,13 +81,7 @@ class Users:
     # --- Sending -------------------------------------------------------------------------------
 
     def draw_call(self, task: str, version: int, service: str = SHOP) -> Call:
-        values: dict[str, object] = {
-            "refund": {"cents": 1999},
-            "clean": {"notify": True} if version == FIRST_VERSION else {"hard_delete": True},
-        }.get(task) or {
-            "action": self._choose.choice(ACTIONS),
-            "group": self._choose.choice(_GROUPS),
-        }
+        values = self._draw_values(task, version)
         [fates] = self._choose.choices(list(_FATES), list(_FATES.values()))
         if task == "export":  # Progress matters only to a later run.
             fates = self._choose.choice(list(_FATES))
@@ -103,6 +96,13 @@ class Users:
             rows=_ROWS if task == "export" else 0,
             began=self._recorder.now(),
         )
+
+    def _draw_values(self, task: str, version: int) -> dict[str, object]:
+        if task == "refund":
+            return {"cents": 1999}
+        if task == "clean":
+            return {"notify": True} if version == FIRST_VERSION else {"hard_delete": True}
+        return {"action": self._choose.choice(ACTIONS), "group": self._choose.choice(_GROUPS)}
 
     def draw_task(self, version: int, *, for_flow: bool = False) -> str:
         return self._choose.choice(
@@ -250,7 +250,7 @@ class Users:
             job_id=job_id,
             began=began,
             ended=self._recorder.now(),
-            progress=progress and Report(progress.done, progress.cursor),
+            progress=None if progress is None else Report(progress.done, progress.cursor),
             shown=(before, after),
             is_last=is_last,
             **said._asdict(),
