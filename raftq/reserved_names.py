@@ -276,7 +276,7 @@ UNIQUE_NAMES_HEADER: Final = _declare(ReservedName(
 ))
 UNIQUE_PARAMETERS_HEADER: Final = _declare(ReservedName(
     "header", "unique-parameters", owner="jobs.tokens",
-    meaning="The other parameters of that job's task, unless it is encrypted.",
+    meaning="A digest of each other parameter of that job's task.",
     is_copied=True,
 ))
 

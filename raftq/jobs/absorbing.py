@@ -34,7 +34,6 @@ class QueueRules(NamedTuple):
     is_ordered: bool
     delay: float
     message_ttl: float = 0.0
-    is_encrypted: bool = False
 
 
 class UniqueCallProperties(msgspec.Struct, frozen=True, kw_only=True):

@@ -18,8 +18,9 @@ from raftq.calls.format import Call
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
 from raftq.errors import Conflict
-from raftq.jobs.absorbing import QueueRules, UniqueCallProperties
+from raftq.jobs.absorbing import UniqueCallProperties
 from raftq.jobs.core.arguments import judge_call
+from raftq.jobs.core.binding import parameter_names
 from raftq.jobs.definitions import TaskDefinition
 from raftq.reserved_names import (
     UNIQUE_NAMES_HEADER,
@@ -30,9 +31,6 @@ from raftq.reserved_names import (
 from raftq.task_groups import together
 
 _LAYOUT_BYTES_MAX: Final = 4_096
-_OTHERS_BYTES_MAX: Final = 512
-_WITHHELD: Final = ("?",)
-"""Replaces `other_parameters` that are long, or of an encrypted task: headers are stored in the clear."""
 
 
 class UniqueToken(NamedTuple):
@@ -48,7 +46,8 @@ class UniqueToken(NamedTuple):
     """A digest of the arguments' annotations; "" for plain JSON, or if the sender did not note them."""
     argument_names: tuple[str, ...]
     """The names of the first positional arguments, if the sender has noted them."""
-    other_parameters: tuple[str, ...]
+    parameter_digests: tuple[str, ...]
+    """The call's `other_parameters`. They are digests, because headers are not encrypted."""
 
     def fits(self, task: TaskDefinition, new_call: Call) -> bool:
         """Return whether this version of the task could run the token's job."""
@@ -62,29 +61,35 @@ class UniqueToken(NamedTuple):
             args=[None] * positional,
             kwargs=dict.fromkeys(names),
             argument_names=list(self.argument_names),
-            other_parameters=list(self.other_parameters),
+            other_parameters=self._other_parameters(task),
         )
         if judge_call(task, call).wait_reason:
-            return False
-        # Only the withheld names could tell whether the job waits.
-        if self.other_parameters == _WITHHELD and self.argument_names != task.argument_names(call):
             return False
         if not self.types:
             return not _has_classes(new_call)
         return self.types == task.types_digest(call)
 
+    def _other_parameters(self, task: TaskDefinition) -> list[str]:
+        """Return those that this version still has. The final "*" stands for a "*rest" that it has lost."""
+        names = parameter_names(task.function)
+        return [name for name in names if _digest(self.text, name) in self.parameter_digests] + [
+            "*"
+        ]
+
+
+def _digest(token_text: str, parameter: str) -> str:
+    return hashlib.sha256(f"{token_text} {parameter}".encode()).hexdigest()[:8]
+
 
 def new_token(
-    call: Call, terms: UniqueCallProperties, task: TaskDefinition, queue: QueueRules, now: float
+    call: Call, terms: UniqueCallProperties, task: TaskDefinition, now: float
 ) -> UniqueToken:
     """Return the token for a job of this call."""
     assert call.id is not None
     layout = json.dumps([len(call.args), list(call.kwargs)])
     if len(layout) > _LAYOUT_BYTES_MAX:
         layout = ""
-    others = task.other_parameters(call)
-    if others and (queue.is_encrypted or len(" ".join(others).encode()) > _OTHERS_BYTES_MAX):
-        others = _WITHHELD
+    others = tuple(_digest(call.id, name) for name in task.other_parameters(call))
     types = _types_of(call, task)
     return UniqueToken(call.id, now, layout, terms, types, task.argument_names(call), others)
 
@@ -178,7 +183,7 @@ def _headers_of(token: UniqueToken) -> dict[str, str]:
         UNIQUE_TERMS_HEADER: msgspec.json.encode(token.terms).decode(),
         UNIQUE_TYPES_HEADER: token.types,
         UNIQUE_NAMES_HEADER: " ".join(token.argument_names),
-        UNIQUE_PARAMETERS_HEADER: " ".join(token.other_parameters),
+        UNIQUE_PARAMETERS_HEADER: " ".join(token.parameter_digests),
     }
 
 

@@ -95,7 +95,6 @@ class _UniqueCall(NamedTuple):
 
 def rules_of(queue: QueueSummary) -> QueueRules:
     return QueueRules(
-        is_encrypted=bool(queue.config.get("encrypted")),
         is_ordered=is_ordered_by_key(queue),
         delay=(queue.config.get("delay_us") or 0) / SECOND_US,
         message_ttl=(queue.config.get("message_ttl_us") or 0) / SECOND_US,
@@ -256,7 +255,7 @@ class UniqueSender:
         """Return the own token of each call that no other sender has raced."""
         now = ambient.wall_seconds()
         tokens = {
-            each.log_key: new_token(each.outgoing.call, each.terms, each.task, each.queue, now)
+            each.log_key: new_token(each.outgoing.call, each.terms, each.task, now)
             for each in requests.values()
         }
         log = await self._results.provide([queue_name])
@@ -326,7 +325,7 @@ class UniqueSender:
     async def _add_token(self, request: _UniqueCall, seen: TokenHistory) -> UniqueToken:
         """Return a token that was written after `seen` was read: the call's own, or another sender's."""
         call = request.outgoing.call
-        own = new_token(call, request.terms, request.task, request.queue, ambient.wall_seconds())
+        own = new_token(call, request.terms, request.task, ambient.wall_seconds())
         for _ in range(_RACES_MAX):
             with suppress(Conflict):
                 await self._tokens.append(request.log_key, own, after=seen)
@@ -347,9 +346,7 @@ class UniqueSender:
         history = await self._tokens.read(request.log_key, 1)
         if any(each.text != sent.outgoing.dedup_id for each in history.newest_first):
             call = replace(request.outgoing.call, id=ambient.random_hex(16))
-            token = new_token(
-                call, request.terms, request.task, request.queue, ambient.wall_seconds()
-            )
+            token = new_token(call, request.terms, request.task, ambient.wall_seconds())
             await self._tokens.append(request.log_key, token, after=None)
 
     async def _send_with(self, outgoing: OutgoingCall, token: UniqueToken) -> SentCall:

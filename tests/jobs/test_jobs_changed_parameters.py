@@ -199,8 +199,12 @@ def test_a_unique_job_that_would_wait_absorbs_no_call(create, cluster, prefix, k
 
     old = "user, notify=0, purge=0"
     assert enqueue(old, "ada") == enqueue(old, "ada") != enqueue("user, purge=0", "ada")
-    # The token of an encrypted job lacks the names that would show a mere renaming.
-    assert (enqueue(old, "bob") == enqueue("user, tell=0, purge=0", "bob")) == (not keys)
+    assert enqueue(old, "bob") == enqueue("user, tell=0, purge=0", "bob")
+    assert enqueue("user, *rest, purge=0", "cy") != enqueue("user, purge=0", "cy")
+    assert enqueue("user, *rest", "di") == enqueue("user, *more", "di")
+    assert enqueue("user, *rest", "ed") != enqueue("user, purge=0, *rest", "ed")
+    many = ", ".join(f"option_{number}=0" for number in range(200))
+    assert enqueue(f"user, notify, {many}", "flo") == enqueue(f"user, tell, {many}", "flo")
     if keys:
         with cluster.client(encryption_keys=keys["encryption_keys"]) as reader:
             tokens = list(
