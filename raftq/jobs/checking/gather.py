@@ -16,7 +16,7 @@ from raftq.calls.seen import died_as_job, origin_of
 from raftq.client.api import QueueClient
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
-from raftq.client.message_walk import MessageWalker
+from raftq.client.message_walk import MessageStateRange, MessageWalker
 from raftq.client.results import DEFAULT_SUBSCRIPTION, QueueDescription, QueueSummary
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.env.offload import offload
@@ -114,35 +114,23 @@ async def _gather_dead(
             backlog.refusal = _NEEDS_RECEIVE
             continue
         with _noting_refusal(backlog):
-            await _read_dead(client, deployment, queue, backlog, names)
+            only = partial(_has_died_in, names) if is_holder else None
+            held = await MessageWalker.open(client, queue.name, only=only)
+            tried = None if is_holder else "dead"
+            await _read(held, queue, deployment, backlog, keeps=_is_still_held, tried=tried)
 
 
-async def _read_dead(
-    client: BaseClient[Any],
-    deployment: Deployment,
-    queue: QueueDescription,
-    backlog: Backlog,
-    sources: set[str],
-) -> None:
-    """Read the dead letters of one of the `sources`, or the messages that they have forwarded to another queue."""
+def _is_alive(row: MessageStateRange) -> bool:
+    return row.state != "dead"
 
-    def is_from_source(letter: BaseMessage) -> bool:
-        origin = origin_of(letter)
-        return origin is not None and origin.queue in sources and died_as_job(letter)
 
-    is_source = queue.name in sources
-    held = await MessageWalker.open(client, queue.name, only=None if is_source else is_from_source)
-    for each in queue.partitions:
-        steps = held.walk(
-            each.partition,
-            range(each.next_offset),
-            tried="dead" if is_source else None,
-            keeps=lambda row: row.reason not in FORMER_DEAD_LETTERS,
-        )
-        async for step in steps:
-            backlog.unreadable += step.unreadable
-            messages = [found.message for found in step.found]
-            await offload(backlog.add, messages, deployment)
+def _is_still_held(row: MessageStateRange) -> bool:
+    return row.reason not in FORMER_DEAD_LETTERS
+
+
+def _has_died_in(queue_names: set[str], letter: BaseMessage) -> bool:
+    origin = origin_of(letter)
+    return origin is not None and origin.queue in queue_names and died_as_job(letter)
 
 
 async def _read_results(
@@ -242,7 +230,8 @@ async def _read_all(
             backlog.refusal = _NEEDS_RECEIVE
         else:
             with _noting_refusal(backlog):
-                await _read(client, deployment, queue, backlog, report)
+                held = await MessageWalker.open(client, queue.name)
+                await _read(held, queue, deployment, backlog, keeps=_is_alive, report=report)
     return backlogs
 
 
@@ -262,23 +251,22 @@ def _noting_refusal(backlog: Backlog) -> Iterator[None]:
 
 
 async def _read(
-    client: BaseClient[Any],
-    deployment: Deployment,
+    held: MessageWalker,
     queue: QueueDescription,
+    deployment: Deployment,
     backlog: Backlog,
-    report: Callable[[], None],
+    *,
+    keeps: Callable[[MessageStateRange], bool],
+    tried: str | None = None,
+    report: Callable[[], None] = lambda: None,
 ) -> None:
     """Read up to where each partition ended, so that senders cannot keep the check from finishing.
 
     Jobs in flight count too, because an old worker requeues those that it has not finished.
     """
-    held = await MessageWalker.open(client, queue.name)
     for each in queue.partitions:
         offsets = range(each.next_offset)
-        steps = held.walk(
-            each.partition, offsets, tried=None, keeps=lambda row: row.state != "dead"
-        )
-        async for step in steps:
+        async for step in held.walk(each.partition, offsets, tried=tried, keeps=keeps):
             backlog.unreadable += step.unreadable
             # Leave out dead letters that were returned to another subscription.
             messages = [found.message for found in step.found if not found.is_for_others]
