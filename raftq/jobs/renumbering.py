@@ -221,6 +221,8 @@ def _is_false_duplicate(
         return False
     if task.is_remote:
         return True
+    if not is_renumbered:  # A moved parameter alone must not turn a duplicate into a second job.
+        original = replace(original, argument_names=None, other_parameters=None)
     try:
         earlier = tasks.read(original)
     except InvalidCall:

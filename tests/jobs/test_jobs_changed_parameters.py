@@ -1,5 +1,6 @@
 """A deploy changes a task's parameters or classes: what its worker does, and that the check has said so."""
 
+import enum
 import inspect
 import json
 import random
@@ -211,6 +212,20 @@ def test_a_unique_job_that_would_wait_absorbs_no_call(create, cluster, prefix, k
                 reader.reader(f"{prefix}raftq-results", partition=0, start=0, follow=False)
             )
         assert "purge" not in str(tokens[0].headers)
+
+
+class Speed(enum.IntEnum):
+    SLOW = 1
+
+
+def test_a_moved_parameter_does_not_undo_a_dedup_id_with_an_enum(create):
+    def old(order, note, speed: Speed = Speed.SLOW): ...
+    def new(order, fee=0, note="", speed: Speed = Speed.SLOW): ...
+
+    options = {"name": "ship", "dedup_id": "{order}-{speed}"}
+    first = create().task(**options)(old).enqueue(7, "fragile")
+    again = create().task(**options)(new).enqueue(7, note="fragile", speed=Speed.SLOW)
+    assert again.id.split(":")[:3] == first.id.split(":")[:3]
 
 
 def test_the_list_of_parameters_goes_first_when_a_call_is_near_its_limit(create, client, prefix):
