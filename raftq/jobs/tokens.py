@@ -20,7 +20,6 @@ from raftq.client.message import BaseMessage
 from raftq.errors import Conflict
 from raftq.jobs.absorbing import UniqueCallProperties
 from raftq.jobs.core.arguments import judge_call
-from raftq.jobs.core.binding import parameter_names
 from raftq.jobs.definitions import TaskDefinition
 from raftq.reserved_names import (
     UNIQUE_NAMES_HEADER,
@@ -71,7 +70,7 @@ class UniqueToken(NamedTuple):
 
     def _other_parameters(self, task: TaskDefinition) -> list[str]:
         """Return those that this version still has. The final "*" stands for a "*rest" that it has lost."""
-        names = parameter_names(task.function)
+        names = task.parameter_names
         return [name for name in names if _digest(self.text, name) in self.parameter_digests] + [
             "*"
         ]

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from raftq.calls.format import Call, other_parameters
 from raftq.calls.seen import argument_names
 from raftq.errors import InvalidCall
-from raftq.jobs.core.binding import InnerRefusal, binding_error, parameter_names, refusal_inside
+from raftq.jobs.core.binding import InnerRefusal, binding_error, refusal_inside
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.typed_calls import InvalidValue, read_arguments
 from raftq.jobs.core.typed_calls import undescribed_class as undescribed_class  # noqa: PLC0414
@@ -101,7 +101,7 @@ def changed_parameters(task: DeclaredTask, call: Call) -> Iterator[ChangedParame
 def misfit_of_order(task: DeclaredTask, call: Call) -> str | None:
     """Return why the call must not run, if one of its arguments would reach the parameter of another (rule 2)."""
     for change in changed_parameters(task, call):
-        is_moved = change.meant in parameter_names(task.function)
+        is_moved = change.meant in task.parameter_names
         is_displaced = change.reached in (*argument_names(call), *other_parameters(call))
         if is_moved or is_displaced:
             return f"{task.name!r} does not take this call: {change}"

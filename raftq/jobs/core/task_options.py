@@ -104,6 +104,10 @@ class DeclaredTask:
     def needs_dedup_window(self) -> bool:
         return self.options.dedup_id is not None
 
+    @property
+    def parameter_names(self) -> tuple[str, ...]:
+        return parameter_names(self.function)
+
     def parameters_reached(self, call: Call) -> tuple[str, ...]:
         """Return the parameter of each positional argument, such as "user" or "*rest", up to the first in doubt."""
         return parameters_reached(
@@ -119,7 +123,7 @@ class DeclaredTask:
         reached = self.parameters_reached(call)
         if not call.args or len(reached) < len(call.args):
             return ()
-        names = parameter_names(self.function)
+        names = self.parameter_names
         return tuple(name for name in names if name.startswith("*") or name not in reached)
 
     def check_templates(self) -> None:
