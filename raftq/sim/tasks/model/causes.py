@@ -85,7 +85,8 @@ def first_due(history: History, call: Call) -> float:
 def has_spent_attempts(history: History, call: Call, by: float) -> bool:
     """Return whether the job can be dead by its runs. A fault may have cost it an attempt."""
     runs = [run for run in runs_for(history, call) if run.began <= by]
-    if any(run.ending == "rejected" or (run.may_have_acked and run.has_failed) for run in runs):
+    raised = [run for run in runs if run.ending not in {"succeeded", "interrupted"}]
+    if any(run.ending == "rejected" or run.may_have_acked for run in raised):
         return True
     start = min(each.began for each in history.sharing_job(call))
     failures = sum(run.has_failed or is_disturbed(history, run) for run in runs)
