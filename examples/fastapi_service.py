@@ -1,13 +1,14 @@
 """Three copies of this service form a raftq cluster, and keep working when one is killed.
 
-    export MEMBERS=a=127.0.0.1:7501,b=127.0.0.1:7502,c=127.0.0.1:7503
-    NODE=a uvicorn --app-dir examples fastapi_service:app --port 8001 &
-    NODE=b uvicorn --app-dir examples fastapi_service:app --port 8002 &
-    NODE=c uvicorn --app-dir examples fastapi_service:app --port 8003 --workers 2 &
+    export SEEDS=a=127.0.0.1,b=127.0.0.2,c=127.0.0.3
+    NODE=a LISTEN=127.0.0.1:7400 uvicorn --app-dir examples fastapi_service:app --port 8001 &
+    NODE=b LISTEN=127.0.0.2:7400 uvicorn --app-dir examples fastapi_service:app --port 8002 &
+    NODE=c LISTEN=127.0.0.3:7400 uvicorn --app-dir examples fastapi_service:app --port 8003 &
     curl -d 'two coffees' localhost:8001/orders
     curl -X POST localhost:8002/orders/next
 
-On separate machines, also set LISTEN to each machine's HOST:PORT for raftq clients.
+On separate machines, leave out LISTEN. A copy may have several workers (`--workers 2`).
+For more than three copies, see scaling_service.py.
 """
 
 import os
@@ -27,8 +28,8 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     async with Node(
         name,
         data=f"data/{name}",
-        members=dict(member.split("=") for member in os.environ["MEMBERS"].split(",")),
-        listen=os.environ.get("LISTEN", "127.0.0.1:0"),
+        seeds=os.environ["SEEDS"],
+        listen=os.environ.get("LISTEN", "0.0.0.0:7400"),
         shared=True,  # One node for all workers of this service.
     ) as node:
         await node.ready(seconds=120)  # The first start needs all three services.

@@ -2,8 +2,9 @@
 
 Start it in three terminals, as a, b and c:
 
-    python examples/replicated_dict.py a a=127.0.0.1:7501,b=127.0.0.1:7502,c=127.0.0.1:7503
+    python examples/replicated_dict.py a 127.0.0.1:7400 a=127.0.0.1,b=127.0.0.2,c=127.0.0.3
 
+The arguments are the copy's name, its address for clients, and the seeds. b listens at 127.0.0.2:7400.
 Then type `set KEY VALUE`, `get KEY`, `delete KEY` or `increment KEY`. Any two copies keep working,
 and one that was killed catches up when you start it again.
 """
@@ -79,9 +80,8 @@ def run(replica: ReplicatedDict, line: str) -> object:
     return "ok"
 
 
-def main(name: str, addresses: str) -> None:
-    members = dict(member.split("=") for member in addresses.split(","))
-    with Node(name, data=f"data/{name}", members=members) as node:
+def main(name: str, listen: str, seeds: str) -> None:
+    with Node(name, data=f"data/{name}", listen=listen, seeds=seeds) as node:
         node.ready(seconds=None)  # The first start needs all three.
         with node.client() as client:
             replica = ReplicatedDict(client)
@@ -94,6 +94,6 @@ def main(name: str, addresses: str) -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 3:
+    if len(sys.argv) != 4:
         sys.exit(__doc__)
     main(*sys.argv[1:])

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import socket
+import sys
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
@@ -37,9 +38,11 @@ def wait_for_exit_of_nodes(directory, count):
             fcntl.flock(lock, fcntl.LOCK_EX)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
 def test_three_fastapi_services_survive_a_kill(tmp_path):
-    peers = asyncio.run(free_addresses(RealNetwork(), RealEntropy(), 3))
-    members = ",".join(f"{n}={p.host}:{p.port}" for n, p in zip("abc", peers, strict=True))
+    client, peer = asyncio.run(free_addresses(RealNetwork(), RealEntropy(), 2))
+    hosts = {"a": "127.0.0.1", "b": "127.0.0.2", "c": "127.0.0.3"}
+    seeds = ",".join(f"{name}={host}:{peer.port}" for name, host in hosts.items())
     with ExitStack() as stack:
 
         def start(name, workers):
@@ -47,7 +50,7 @@ def test_three_fastapi_services_survive_a_kill(tmp_path):
             service = running(
                 *("uvicorn", "--app-dir", EXAMPLES, "fastapi_service:app"),
                 *("--fd", listener.fileno(), "--workers", workers),
-                env={"NODE": name, "MEMBERS": members},
+                env={"NODE": name, "SEEDS": seeds, "LISTEN": f"{hosts[name]}:{client.port}"},
                 cwd=tmp_path,
                 pass_fds=[listener.fileno()],
             )

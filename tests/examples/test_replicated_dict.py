@@ -16,6 +16,7 @@ from raftq.env.network import RealNetwork
 
 pytestmark = pytest.mark.cluster
 EXAMPLE = Path(__file__).parents[2] / "examples" / "replicated_dict.py"
+HOSTS = {"a": "127.0.0.1", "b": "127.0.0.2", "c": "127.0.0.3"}
 
 
 def tell(replica, *commands):
@@ -39,13 +40,13 @@ def kill(*replicas):
 
 @pytest.fixture
 def start(tmp_path):
-    peers = asyncio.run(free_addresses(RealNetwork(), RealEntropy(), 3))
-    members = ",".join(f"{n}={p.host}:{p.port}" for n, p in zip("abc", peers, strict=True))
+    client, peer = asyncio.run(free_addresses(RealNetwork(), RealEntropy(), 2))
+    seeds = ",".join(f"{name}={host}:{peer.port}" for name, host in HOSTS.items())
 
     def start(names):
         replicas = {}
         for name in names:
-            command = [sys.executable, EXAMPLE, name, members]
+            command = [sys.executable, EXAMPLE, name, f"{HOSTS[name]}:{client.port}", seeds]
             process = Popen(command, stdin=PIPE, stdout=PIPE, text=True, cwd=tmp_path)
             replicas[name] = stack.enter_context(process)
             stack.callback(kill, process)
@@ -57,6 +58,7 @@ def start(tmp_path):
         yield start
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
 def test_it_survives_the_kill_of_its_leader_and_then_of_all(start):
     replicas = start("abc")
     assert ask(replicas["a"], "set tea green", "set milk oat", "get tea") == ["ok", "ok", "green"]
