@@ -112,6 +112,42 @@ def test_the_role_outlasts_an_election_and_any_number_of_failed_leaders(raftq_cl
     assert tokens == sorted(set(tokens))
 
 
+def test_a_cancelled_leader_gives_the_role_up_while_its_client_stays_open(raftq_cluster):
+    lead = defined_by("leader-only-work.md", "lead")
+    tokens = []
+
+    async def work(token):
+        tokens.append(token)
+        await asyncio.Event().wait()
+
+    async def main():
+        async with raftq.AsyncClient(raftq_cluster.url) as client:
+            await client.create_queue("role", visibility_timeout=3600, delivery_limit=None)
+            for count in (1, 2):
+                leader = asyncio.create_task(lead(client, "role", work))
+                await until_async(lambda: len(tokens), holds=count.__eq__)
+                leader.cancel()
+                with pytest.raises(asyncio.CancelledError):
+                    await leader
+
+    asyncio.run(main())
+
+
+def test_a_view_refuses_an_empty_key_and_does_not_wait_for_a_stopped_reader(raftq_cluster):
+    open_view = defined_by("replicated-state.md", "open_view")
+
+    async def main():
+        async with raftq.AsyncClient(raftq_cluster.url) as client:
+            async with open_view(client, "state") as view:
+                with pytest.raises(ValueError, match="empty"):
+                    await view.set("", 1)
+            client.timeout = 1
+            with pytest.raises(TimeoutError):
+                await view.set("late", 1)
+
+    asyncio.run(main())
+
+
 def test_views_agree_after_an_election_and_a_late_one_catches_up(raftq_cluster):
     open_view = defined_by("replicated-state.md", "open_view")
 
