@@ -336,6 +336,7 @@ class Node(Lifecycle[BlockingNode]):
             InvalidArgument: Refused, because the remaining nodes cannot take its replicas.
             NoQuorum: Refused, because another node is down.
             Busy: Refused, because the cluster is still starting or has no leader.
+            AccessDenied: Refused, because the node is shared and runs as root, and this process does not.
             Timeout: The time has passed. The message says what the removal waits for.
             ConnectionFailed: The node is not running.
         """

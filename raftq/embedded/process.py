@@ -3,7 +3,8 @@
 Several processes of one user can share the node. They connect to it through `raftq.env.child_sockets`.
 A connection sends one line and gets JSON lines:
 
-    hold      keeps the node running until the connection ends; gets `addresses` or `error`
+    hold      keeps the node running until the connection ends; gets `addresses` or `error`,
+              and `lost_majorities` if the node's stop has caused any
     status    gets `not_ready`
     ask NAME  gets the `answer` to one of `raftq.embedded.questions`, or `error`
 
@@ -33,6 +34,7 @@ from raftq.embedded.runtime import (
     LoopRuntime,
     NodeOptions,
 )
+from raftq.embedded.stop_warning import warn_of
 from raftq.embedded.wording import ArgumentWording, in_arguments
 from raftq.env.child_sockets import (
     ChildEndpoint,
@@ -59,6 +61,8 @@ DRAIN_SECONDS: Final = 10.0
 """How long a node that was signalled together with its service waits for the service to exit."""
 _EXIT_SECONDS: Final = SHUTDOWN_SECONDS + 2
 _RETRY_SECONDS: Final = 0.05
+_PUBLIC_QUESTIONS: Final = frozenset({"unavailable_queues"})
+"""What a worker may ask after it has dropped its privileges. Any local user can then ask the same."""
 _MAIN: Final = "from raftq.embedded.process import main; main()"
 
 
@@ -161,6 +165,8 @@ class ProcessRuntime:
                         f"{self._options.data} is in use by a node in another container; "
                         "processes that share a node must share a network"
                     )
+                if "lost_majorities" in reply:
+                    warn_of(reply["lost_majorities"])
                 self.pid = reply["pid"]
                 if not self._started.is_done:
                     self._keep_ports(addresses := BoundAddresses(*reply["addresses"]))
@@ -264,18 +270,20 @@ def _decode_error(name: str, *arguments: Any) -> Exception:
 class _NodeProcess:
     """The child's side: runs the node until the last holder has disconnected."""
 
-    def __init__(self, options: NodeOptions) -> None:
+    def __init__(self, options: NodeOptions, inherited: Inherited) -> None:
         self._name = options.name
         self._runtime = LoopRuntime(options, ArgumentWording())
         self._holders: list[asyncio.StreamWriter] = []
+        self._last_holder: asyncio.StreamWriter | None = None
+        self._endpoint = ChildEndpoint(inherited, self._accept)
         self._was_held = asyncio.Event()
         self._stopping = asyncio.Event()
         self._is_signalled = False
         self._greeting: dict[str, Any] | None = None
 
-    async def serve(self, inherited: Inherited) -> None:
+    async def serve(self) -> None:
         with stop_on_signal(self._on_signal, seconds=DRAIN_SECONDS + SHUTDOWN_SECONDS / 2):
-            await self._serve(inherited)
+            await self._serve()
 
     def _on_signal(self) -> None:
         """Stop once the holders have had time to finish. A second signal does not wait.
@@ -294,9 +302,8 @@ class _NodeProcess:
         if not self._was_held.is_set():
             exit_at_once(0)
 
-    async def _serve(self, inherited: Inherited) -> None:
-        endpoint = ChildEndpoint(inherited, self._accept)
-        await endpoint.start()
+    async def _serve(self) -> None:
+        await self._endpoint.start()
         await self._was_held.wait()
         try:
             failure = await self._runtime.serve(self._started, self._stopping)
@@ -305,10 +312,12 @@ class _NodeProcess:
         except Exception as error:
             failure = error
         if failure is not None:
-            for holder in self._holders:
-                _reply(holder, {"error": _encode_error(failure)})
-            await asyncio.sleep(_RETRY_SECONDS)  # Lets the loop write.
-        endpoint.remove_socket_file()
+            await _send_last(self._holders, {"error": _encode_error(failure)})
+        elif self._greeting and (lost := self._runtime.lost_majorities):
+            # A holder of an older release takes every line for a greeting.
+            holders = [self._last_holder] if self._last_holder else self._holders
+            await _send_last(holders, {**self._greeting, "lost_majorities": lost})
+        self._endpoint.remove_socket_file()
         # Holders take the end of their connection to mean that the ports are free.
         exit_at_once(0 if failure is None else 1)
 
@@ -329,15 +338,22 @@ class _NodeProcess:
                 reasons = self._runtime.not_ready() if self._greeting else [NOT_RUNNING]
                 _reply(writer, {"not_ready": reasons})
             elif request.startswith(b"ask "):
-                _reply(writer, await self._answer(request.decode().removeprefix("ask ").strip()))
+                question = request.decode().removeprefix("ask ").strip()
+                is_owner = self._endpoint.is_from_owner(writer)
+                _reply(writer, await self._answer(question, is_owner=is_owner))
             elif request == b"hold\n":
                 await self._hold(reader, writer)
         writer.close()
         if not self._was_held.is_set():
             asyncio.get_running_loop().call_later(UNHELD_SECONDS, self._exit_if_unheld)
 
-    async def _answer(self, question: str) -> dict[str, Any]:
+    async def _answer(self, question: str, *, is_owner: bool) -> dict[str, Any]:
         try:
+            if not is_owner and question not in _PUBLIC_QUESTIONS:
+                raise errors.AccessDenied(
+                    "the node runs as root, so only root or the owner of its data directory "
+                    "may make it leave"
+                )
             if not self._greeting:
                 raise errors.ConnectionFailed(NOT_RUNNING)
             return {"answer": await self._runtime.ask(question)}
@@ -360,6 +376,7 @@ class _NodeProcess:
             self._holders.remove(writer)
             if self._holders:
                 return
+            self._last_holder = writer
             self._stop()
         await asyncio.sleep(3600)  # The connection ends with the process.
 
@@ -367,6 +384,13 @@ class _NodeProcess:
 def _reply(writer: asyncio.StreamWriter, reply: dict[str, Any]) -> None:
     if not writer.is_closing():
         writer.write(json.dumps(reply).encode() + b"\n")
+
+
+async def _send_last(writers: list[asyncio.StreamWriter], reply: dict[str, Any]) -> None:
+    """Send a reply just before the process exits."""
+    for writer in writers:
+        _reply(writer, reply)
+    await asyncio.sleep(_RETRY_SECONDS)  # Lets the loop write.
 
 
 def main() -> None:
@@ -378,4 +402,4 @@ def main() -> None:
     buffer_output()
     configure(level=level)
     survive_hangup()
-    run(_NodeProcess(options).serve(inherited), server=True)
+    run(_NodeProcess(options, inherited).serve(), server=True)

@@ -36,7 +36,12 @@ async def _check_removal(node: Node) -> None:
 
 
 async def _request_removal(node: Node) -> None:
-    await node.calls.call(ops.REMOVE_NODE(name=node.config.name, dry_run=False))
+    """Ask for the removal, and record that, because only clients' requests are audited otherwise."""
+    name = node.config.name
+    await node.calls.call(ops.REMOVE_NODE(name=name, dry_run=False))
+    services = node.access.services
+    if services.policy.is_secured:  # An open cluster has no audit trail.
+        services.trail.record(ops.REMOVE_NODE.name, details={"name": name}, reason="Node.leave()")
 
 
 async def _removal_obstacle(node: Node) -> str:

@@ -30,7 +30,7 @@ from raftq.embedded.monitor import ReadinessLog
 from raftq.embedded.readiness import not_ready
 from raftq.embedded.real_environment import environment_of
 from raftq.embedded.seeds import PEER_PORT, parse_seeds
-from raftq.embedded.stop_warning import warn_of_lost_majorities
+from raftq.embedded.stop_warning import LostMajorities, find_lost_majorities, warn_of
 from raftq.embedded.wording import FlagWording
 from raftq.env import Clock, Environment, Listener
 from raftq.env.container import memory_limit
@@ -146,6 +146,8 @@ class LoopRuntime:
         self._addresses: BoundAddresses | None = None
         self._restarting: asyncio.Task[None] | None = None
         self._unregister: Callable[[], None] = lambda: None
+        self.lost_majorities: LostMajorities | None = None
+        """What `stop` has warned of."""
 
     def _configure(self, options: NodeOptions) -> None:
         _preload(options)
@@ -454,7 +456,9 @@ class LoopRuntime:
         if self._node is not None:
             with self._wording.applied():
                 try:
-                    await warn_of_lost_majorities(self._node)
+                    if lost := await find_lost_majorities(self._node):
+                        self.lost_majorities = lost
+                        warn_of(lost)
                 finally:
                     await self._node.stop()
 

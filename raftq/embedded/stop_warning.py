@@ -2,7 +2,7 @@
 
 import asyncio
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypedDict
 
 from raftq.observability.logs import logger
 from raftq.server import Node
@@ -17,14 +17,32 @@ QUERY_SECONDS: Final = 2.0
 _LOGGED_QUEUES: Final = 20
 
 
-async def warn_of_lost_majorities(node: Node) -> None:
-    """Log the groups in which this node votes, and which will have no majority once it has stopped.
+class LostMajorities(TypedDict):
+    """The fields of the warning. They are JSON values, because a node's process passes them to its holder."""
 
-    A cluster's only node says nothing, because its owner expects that.
+    node: str
+    groups: list[int]
+    queues: list[str]
+
+
+def warn_of(lost: LostMajorities) -> None:
+    _log.warning(
+        "this stop leaves groups without a majority until nodes return; "
+        "remove a node that will not return, with leave() or `raftq cluster remove`",
+        node=lost["node"],
+        groups=lost["groups"],
+        queues=lost["queues"],
+    )
+
+
+async def find_lost_majorities(node: Node) -> LostMajorities | None:
+    """Return the groups in which this node votes, and which will have no majority once it has stopped.
+
+    A cluster's only node finds none, because its owner expects that.
     """
     name, machine = node.config.name, node.metadata.machine
     if node.stopped or machine is None or len(node.host.identity.members) < 2:
-        return
+        return None
     report, stopping = await _query_nodes(node)
     quorums = [report.quorum(each) for each in machine.groups() if each.state == "active"]
     lost = {
@@ -32,15 +50,10 @@ async def warn_of_lost_majorities(node: Node) -> None:
         for each in quorums
         if name in each.nodes.values() and not each.is_majority(each.able(without=stopping))
     }
-    if lost:
-        queues = sorted(each.name for each in machine.queues() if not lost.isdisjoint(each.groups))
-        _log.warning(
-            "this stop leaves groups without a majority until nodes return; "
-            "remove a node that will not return, with leave() or `raftq cluster remove`",
-            node=name,
-            groups=sorted(lost),
-            queues=queues[:_LOGGED_QUEUES],
-        )
+    if not lost:
+        return None
+    queues = sorted(each.name for each in machine.queues() if not lost.isdisjoint(each.groups))
+    return LostMajorities(node=name, groups=sorted(lost), queues=queues[:_LOGGED_QUEUES])
 
 
 async def _query_nodes(node: Node) -> tuple[QuorumReport, set[str]]:

@@ -263,7 +263,7 @@ def _short(path: Path) -> Iterator[str]:
 
 
 def _peer_user(connection: socket.socket) -> int:
-    """The user at the other end of an abstract socket, which has no file permissions."""
+    """The user at the other end of a Unix socket. An abstract one has no file permissions."""
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
     return int(struct.unpack("iII", credentials)[1])
 
@@ -322,6 +322,16 @@ class ChildEndpoint:
             await self._handler(reader, writer)
         else:
             writer.close()
+
+    def is_from_owner(self, writer: asyncio.StreamWriter) -> bool:
+        """Whether a connection's user could change the data directory anyway. Rule 2 admits others too."""
+        inherited = self._inherited
+        if os.geteuid() != 0 or inherited.channel is not None:
+            return True
+        if not hasattr(socket, "SO_PEERCRED"):
+            return False
+        owner = 0 if inherited.directory is None else os.fstat(inherited.directory).st_uid
+        return _peer_user(writer.get_extra_info("socket")) in (0, owner)
 
     def remove_socket_file(self) -> None:
         """Delete `node.sock`. Call this just before the process exits, while it still holds the lock."""

@@ -1,8 +1,11 @@
 """Nodes that leave or stop, and what a service learns about its queues."""
 
 import asyncio
+import json
 import logging
 import os
+import subprocess
+import sys
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
@@ -10,6 +13,9 @@ from support.waiting import until_async
 
 import raftq
 from raftq.embedded import Cluster, Node, leaving
+from raftq.embedded.address import format_address, free_addresses
+from raftq.env.entropy import RealEntropy
+from raftq.env.network import RealNetwork
 
 pytestmark = pytest.mark.cluster
 
@@ -49,6 +55,11 @@ async def members(client):
     return sorted(node["name"] for node in (await client.status())["nodes"])
 
 
+async def audited_removals(client):
+    records = [json.loads(each.body) async for each in client.reader("__audit", follow=False)]
+    return {each["details"]["name"] for each in records if each["action"] == "remove_node"}
+
+
 async def check_queues(client):
     for queue in QUEUES:
         await client.send(queue, b"new")
@@ -81,6 +92,7 @@ def test_nodes_of_every_kind_leave_a_secured_cluster_at_once(tmp_path, caplog):
                 with pytest.raises(raftq.ConnectionFailed):
                     await node.unavailable_queues()
             await until_async(lambda: members(client), holds=["n1", "n2", "n3"].__eq__)
+            assert await audited_removals(client) == {node.name for node in nodes}
             cluster.kill_node("n1")
             await check_queues(client)
             with pytest.raises(raftq.ClusterMismatch, match="was removed"):
@@ -153,6 +165,38 @@ def test_only_the_process_that_started_a_node_makes_it_leave(tmp_path, monkeypat
             node.leave()
 
 
+DROPS_PRIVILEGES = """
+import os, sys
+import raftq.embedded.leaving
+from raftq.embedded import Node
+
+with Node(data=sys.argv[1], shared=True) as node:
+    node.ready()
+    os.setuid(65534)
+    print(node.unavailable_queues())
+    for _ in range(2):
+        try:
+            node.leave()
+        except raftq.RaftqError as error:
+            print(type(error).__name__, flush=True)
+        input()
+"""
+
+
+@pytest.mark.skipif(
+    sys.platform != "linux" or os.geteuid() != 0, reason="needs root, to act as another user"
+)
+def test_another_user_cannot_make_the_shared_node_of_root_leave(tmp_path):
+    command = [sys.executable, "-c", DROPS_PRIVILEGES, tmp_path]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, text=True, **pipes) as worker:
+        assert worker.stdout.readline() == "[]\n"
+        assert worker.stdout.readline() == "AccessDenied\n"
+        os.chown(tmp_path, 65534, 65534)
+        # The owner's request reaches the cluster, which keeps its last node.
+        assert worker.communicate("\n\n", timeout=100)[0] == "InvalidArgument\n"
+
+
 def stop_warnings(caplog):
     return [each.getMessage() for each in caplog.records if "without a majority" in each.message]
 
@@ -182,6 +226,29 @@ def test_one_of_two_nodes_that_stop_together_says_so(tmp_path, caplog):
 
     asyncio.run(main())
     assert stop_warnings(caplog)
+
+
+@pytest.mark.parametrize("options", [{"run_in": "process"}, {"shared": True}])
+def test_the_warning_of_a_node_in_its_own_process_reaches_the_application(
+    tmp_path, caplog, options
+):
+    async def main():
+        one, two = await free_addresses(RealNetwork(), RealEntropy(), 2)
+        peers = {"n1": format_address(one), "n2": format_address(two)}
+        async with (
+            Node("n2", data=tmp_path / "n2", members=peers, **options) as second,
+            Node("n1", data=tmp_path / "n1", members=peers) as first,
+            first.client(timeout=60) as client,
+        ):
+            await client.create_queue("orders")
+            await client.send("orders", b"kept")
+            await second.ready(seconds=60)
+            await second.stop()
+            [warning] = stop_warnings(caplog)
+            assert "node=n2" in warning
+            assert "orders" in warning
+
+    asyncio.run(main())
 
 
 def test_the_only_node_stops_silently(tmp_path, caplog):
