@@ -293,10 +293,16 @@ def simulate(
         ageing=ageing, appends=appends, removal=removal, programs=programs, copies=copies,
         tasks=tasks,
     )  # fmt: skip
+    _run_campaign(campaign, range(first, first + seeds), lasting, jobs=jobs, as_json=as_json)
+
+
+def _run_campaign(
+    campaign: _Campaign, seeds: range, lasting: float | None, *, jobs: int, as_json: bool
+) -> None:
     campaign.check()
     if lasting is not None:
-        return _soak(lasting, first, jobs, campaign, as_json=as_json)
-    return _run_seeds(range(first, first + seeds), jobs, campaign, as_json=as_json)
+        return _soak(lasting, seeds.start, jobs, campaign, as_json=as_json)
+    return _run_seeds(seeds, jobs, campaign, as_json=as_json)
 
 
 def _check_durations(seconds: float, lasting: float | None) -> None:

@@ -11,7 +11,7 @@ from raftq.client.blocking.message import BlockingMessage, BridgedSettler, note_
 from raftq.jobs import Context, Jobs, Retry, Task, current
 from raftq.sim.tasks.model import catalog
 from raftq.sim.tasks.model.catalog import CHANGED_VERSION, FIRST_VERSION, SHOP, TASKS
-from raftq.sim.tasks.model.history import Alarm, Call, Fate, History, Report, Run
+from raftq.sim.tasks.model.history import Alarm, Call, Fate, History, RecordedRun, Report
 
 DEAD_LETTER_QUEUE: Final = "dead"
 ROW_SECONDS: Final = 0.25
@@ -70,7 +70,7 @@ class _Bodies:
     async def run(self, token: int, **values: object) -> str:
         recorder, job = self._recorder, current()
         history = recorder.history
-        run = Run(
+        run = RecordedRun(
             number=len(history.runs),
             token=token,
             job_id=job.id,
@@ -93,7 +93,7 @@ class _Bodies:
             raise failure
         return run.result
 
-    async def _work(self, call: Call, run: Run, job: Context) -> None:
+    async def _work(self, call: Call, run: RecordedRun, job: Context) -> None:
         if call.declared.acks_early:
             assert job.message is not None
             run.may_have_acked = True
@@ -104,7 +104,7 @@ class _Bodies:
             await self._report_rows(call, run, job)
         await asyncio.sleep(self._recorder.choose.uniform(0, _WORK_SECONDS_MAX))
 
-    async def _report_rows(self, call: Call, run: Run, job: Context) -> None:
+    async def _report_rows(self, call: Call, run: RecordedRun, job: Context) -> None:
         """Go on from the stored progress. A run that is to fail does only half of the rows that are left."""
         if (progress := await job.aprogress()) is not None:
             run.resumed = Report(progress.done, progress.cursor)

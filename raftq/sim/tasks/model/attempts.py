@@ -6,7 +6,7 @@ from typing import Final
 from raftq.sim.tasks.model import causes
 from raftq.sim.tasks.model.allowances import Allowance
 from raftq.sim.tasks.model.catalog import DAY, DELIVERY_LIMIT, SLOTS
-from raftq.sim.tasks.model.history import Alarm, Call, History, Run, WorkerLife
+from raftq.sim.tasks.model.history import Alarm, Call, History, RecordedRun, WorkerLife
 from raftq.sim.tasks.model.verdict import Verdict
 
 _START_SECONDS: Final = 3
@@ -26,7 +26,7 @@ def check_attempts(history: History, verdict: Verdict) -> None:
             _check_alarm(history, verdict, alarm)
 
 
-def _check_run(history: History, verdict: Verdict, run: Run) -> None:
+def _check_run(history: History, verdict: Verdict, run: RecordedRun) -> None:
     call = history.calls[run.token]
     # A parameter that the call does not name has its default, which is 0 or False.
     is_faithful = all(value == call.values.get(name, 0) for name, value in run.values.items())
@@ -44,7 +44,7 @@ def _check_run(history: History, verdict: Verdict, run: Run) -> None:
 def _check_repeats(history: History, verdict: Verdict, call: Call) -> None:
     """A success, a rejection or the last attempt is followed by no run, unless a fault or a retry explains it."""
     runs = history.runs_of(call.token)
-    counted: list[Run] = []
+    counted: list[RecordedRun] = []
     for run, following in itertools.pairwise([*runs, None]):
         assert run is not None
         counted = [
@@ -68,7 +68,9 @@ def _check_repeats(history: History, verdict: Verdict, call: Call) -> None:
         verdict.require(rule, is_explained, call, f"{following} follows {run}")
 
 
-def _is_repeat_wanted(history: History, verdict: Verdict, run: Run, following: Run) -> bool:
+def _is_repeat_wanted(
+    history: History, verdict: Verdict, run: RecordedRun, following: RecordedRun
+) -> bool:
     call = history.calls[run.token]
     is_retried = causes.is_retried(history, call, run.began, following.began)
     if not run.has_succeeded or not is_retried:

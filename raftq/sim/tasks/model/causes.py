@@ -3,7 +3,7 @@
 from typing import Final
 
 from raftq.sim.tasks.model.catalog import DELIVERY_LIMIT, VISIBILITY_TIMEOUT
-from raftq.sim.tasks.model.history import Call, Command, Fault, History, Run
+from raftq.sim.tasks.model.history import Call, Command, Fault, History, RecordedRun
 
 CLOCK_ERROR_SECONDS: Final = 0.2
 SETTLING_SECONDS: Final = 0.5
@@ -23,12 +23,12 @@ def faults_between(history: History, start: float, end: float, worker: str = "")
     ]
 
 
-def is_disturbed(history: History, run: Run) -> bool:
+def is_disturbed(history: History, run: RecordedRun) -> bool:
     """Return whether a fault may have kept the worker from storing how the run has ended."""
     return bool(faults_between(history, run.began, run.ended + SETTLING_SECONDS, run.worker))
 
 
-def may_be_lost(history: History, run: Run) -> bool:
+def may_be_lost(history: History, run: RecordedRun) -> bool:
     """Return whether the run may have gone on, or even begun, after its worker had lost the message."""
     faults = faults_between(history, run.began, run.ended, run.worker)
     return any(fault.kind in {"freeze", "outage"} for fault in faults)
@@ -56,7 +56,7 @@ def commands_for(history: History, call: Call) -> list[Command]:
     return [command for command in history.commands if command.token in tokens]
 
 
-def runs_for(history: History, call: Call) -> list[Run]:
+def runs_for(history: History, call: Call) -> list[RecordedRun]:
     """Return the runs of the call's job and of its copies. They may have the arguments of another call."""
     tokens = {each.token for each in history.sharing_job(call)}
     return [run for run in history.runs if run.token in tokens]

@@ -63,7 +63,7 @@ class Report(NamedTuple):
 
 
 @dataclass(slots=True, kw_only=True)
-class Run:
+class RecordedRun:
     """One execution of a task's body."""
 
     number: int
@@ -181,7 +181,7 @@ class History:
 
     configuration: Configuration
     calls: dict[int, Call] = field(default_factory=dict)
-    runs: list[Run] = field(default_factory=list)
+    runs: list[RecordedRun] = field(default_factory=list)
     alarms: list[Alarm] = field(default_factory=list)
     commands: list[Command] = field(default_factory=list)
     looks: list[Look] = field(default_factory=list)
@@ -192,10 +192,10 @@ class History:
     repaired_at: float = math.inf
     """From then on no task fails, and no fault happens."""
 
-    def runs_of(self, token: int) -> list[Run]:
+    def runs_of(self, token: int) -> list[RecordedRun]:
         return [run for run in self.runs if run.token == token]
 
-    def runs_of_job(self, job_id: str) -> list[Run]:
+    def runs_of_job(self, job_id: str) -> list[RecordedRun]:
         return [run for run in self.runs if run.job_id == job_id]
 
     def members(self, flow: Call) -> list[Call]:

@@ -6,7 +6,7 @@ from typing import Final
 from raftq.sim.tasks.model import causes
 from raftq.sim.tasks.model.allowances import Allowance
 from raftq.sim.tasks.model.catalog import DAY
-from raftq.sim.tasks.model.history import History, Look, Report, Run
+from raftq.sim.tasks.model.history import History, Look, RecordedRun, Report
 from raftq.sim.tasks.model.verdict import Verdict
 
 _STORING_SECONDS: Final = 1.5
@@ -29,11 +29,11 @@ def check_progress(history: History, verdict: Verdict) -> None:
             _check_stored(history, verdict, look)
 
 
-def _is_reported(runs: list[Run], wanted: Report | None) -> bool:
+def _is_reported(runs: list[RecordedRun], wanted: Report | None) -> bool:
     return wanted is None or any(report == wanted for run in runs for _, report in run.reports)
 
 
-def _surely_stored(history: History, run: Run, by: float) -> float:
+def _surely_stored(history: History, run: RecordedRun, by: float) -> float:
     """Return the `done` of the run's last report that no fault can have lost by then."""
     if run.ended + causes.SETTLING_SECONDS <= by and not causes.is_disturbed(history, run):
         return run.reports[-1][1].done
@@ -42,7 +42,9 @@ def _surely_stored(history: History, run: Run, by: float) -> float:
     return max((report.done for at, report in run.reports if at <= safe_until), default=0)
 
 
-def _check_resumption(history: History, verdict: Verdict, run: Run, earlier: list[Run]) -> None:
+def _check_resumption(
+    history: History, verdict: Verdict, run: RecordedRun, earlier: list[RecordedRun]
+) -> None:
     call = history.calls[run.token]
     verdict.require(
         "progress is the job's own", _is_reported(history.runs_of(run.token), run.resumed), run
@@ -64,7 +66,9 @@ def _check_resumption(history: History, verdict: Verdict, run: Run, earlier: lis
     verdict.require("a run resumes", has_resumed, run, f"it began at row {done}", f"after {last}")
 
 
-def _check_overlap(history: History, verdict: Verdict, run: Run, later: Run) -> None:
+def _check_overlap(
+    history: History, verdict: Verdict, run: RecordedRun, later: RecordedRun
+) -> None:
     end = min(run.reports[-1][0], later.reports[-1][0])
     if end <= later.began:
         return

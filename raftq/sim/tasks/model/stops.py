@@ -4,7 +4,7 @@ from typing import Final
 
 from raftq.sim.tasks.model import causes
 from raftq.sim.tasks.model.allowances import Allowance
-from raftq.sim.tasks.model.history import Command, History, Run
+from raftq.sim.tasks.model.history import Command, History, RecordedRun
 from raftq.sim.tasks.model.verdict import Verdict
 
 LEARNING_SECONDS: Final = 1.5
@@ -22,7 +22,9 @@ def check_stops(history: History, verdict: Verdict) -> None:
             check(history, verdict, command)
 
 
-def check_stopped(history: History, verdict: Verdict, command: Command, runs: list[Run]) -> None:
+def check_stopped(
+    history: History, verdict: Verdict, command: Command, runs: list[RecordedRun]
+) -> None:
     """Require that none of the runs outlasts a stop that was confirmed."""
     late = [run for run in runs if run.ended > command.ended]
     is_stopped = not late or verdict.allows(
