@@ -50,7 +50,6 @@ class Allowance(Enum):
     EXTRA_JOB_IF_PREFETCHED = _TASKS, "is prefetched by a worker"
     EXTRA_JOB_IF_POSTPONED = _TASKS, "- waits for a newer worker"
     EXTRA_JOB_IF_UNFIT = _TASKS, "no longer fits the task's parameters"
-    EXTRA_JOB_IF_ENCRYPTED = _TASKS, "is encrypted and may have a renamed one"
     EXTRA_JOB_IF_CLASS_CHANGED = _TASKS, "has an argument whose class has changed"
     EXTRA_JOB_IF_OLD = _TASKS, "is older than `results_ttl`"
     EXTRA_JOB_IF_OFTEN_DELIVERED = _TASKS, "has had more deliveries than"
