@@ -120,7 +120,7 @@ class Node(Lifecycle[BlockingNode]):
     """
 
     _BLOCKING_METHODS = ("ready", "unavailable_queues", "failed", "leave", "stop")
-    _wording: FlagWording = ArgumentWording()
+    _wording: type[FlagWording] = ArgumentWording
     _is_starting = False
     _is_stopped = False
     _addresses: BoundAddresses | None = None

@@ -33,9 +33,10 @@ from raftq.embedded.runtime import (
     BoundAddresses,
     LoopRuntime,
     NodeOptions,
+    given_paths,
 )
 from raftq.embedded.stop_warning import warn_of
-from raftq.embedded.wording import ArgumentWording, in_arguments
+from raftq.embedded.wording import ArgumentWording
 from raftq.env.child_sockets import (
     ChildEndpoint,
     Inherited,
@@ -76,6 +77,7 @@ class ProcessRuntime:
         self.pid: int | None = None
         self._options = replace(options, data=options.data.absolute())
         self._shared = shared
+        self._wording = ArgumentWording(given_paths(options))
         self._owner = os.getpid()
         self._endpoint: PrivateEndpoint | SharedEndpoint = PrivateEndpoint()
         self._hold: socket.socket | None = None
@@ -101,7 +103,7 @@ class ProcessRuntime:
             while not self._stopping.is_done:
                 self._run_once()
         except Exception as error:
-            ArgumentWording().reword(error)  # The child may be of a release that names flags.
+            self._wording.reword(error)  # The child may be of a release that names flags.
             if not self._started.is_done:
                 self._started.set_exception(error)
             elif not is_removal(self._options.name, str(error)):  # The node has logged that.
@@ -182,7 +184,7 @@ class ProcessRuntime:
         try:
             with self._endpoint.connect(STATUS_SECONDS) as probe, probe.makefile("rb") as lines:
                 probe.sendall(b"status\n")
-                return list(map(in_arguments, json.loads(lines.readline())["not_ready"]))
+                return list(map(self._wording.text, json.loads(lines.readline())["not_ready"]))
         except TimeoutError:
             return ["the node's process does not respond"]
         except (OSError, ValueError, errors.InvalidArgument):
@@ -272,7 +274,7 @@ class _NodeProcess:
 
     def __init__(self, options: NodeOptions, inherited: Inherited) -> None:
         self._name = options.name
-        self._runtime = LoopRuntime(options, ArgumentWording())
+        self._runtime = LoopRuntime(options, ArgumentWording)
         self._holders: list[asyncio.StreamWriter] = []
         self._last_holder: asyncio.StreamWriter | None = None
         self._endpoint = ChildEndpoint(inherited, self._accept)

@@ -47,7 +47,7 @@ from raftq.security.pending_connections import small_port_limit
 from raftq.server import Address, Member, NodeConfig, read_buffer_memory, read_tuning
 from raftq.server import Node as ServerNode
 from raftq.server.given_settings import GivenSettings
-from raftq.text.parsing import Duration, Size
+from raftq.text.parsing import Duration, Size, parse_path
 from raftq.wire import operations as ops
 
 if TYPE_CHECKING:
@@ -135,9 +135,9 @@ class NodeRuntime(Protocol):
 class LoopRuntime:
     """Runs a node on the loop that starts it. The constructor only validates."""
 
-    def __init__(self, options: NodeOptions, wording: FlagWording) -> None:
-        self._wording = wording
-        with wording.applied():
+    def __init__(self, options: NodeOptions, wording: type[FlagWording]) -> None:
+        self._wording = wording(given_paths(options))
+        with self._wording.applied():
             self._configure(options)
         self._admin_port: AdminPort | None = None
         self._admin_listener: Listener | None = None
@@ -153,6 +153,7 @@ class LoopRuntime:
         _preload(options)
         _check_addresses(options)
         self._peer_argument = _peer_argument(options)
+        pinned = options.peer_listen if options.peer_advertise is None else None
         options = _with_seeds(options)
         name, listen, max_feature_level = options.name, options.listen, options.max_feature_level
         advertise, peer_listen = options.advertise, options.peer_listen
@@ -194,6 +195,9 @@ class LoopRuntime:
             advertise=parse_advertised(advertise, "--advertise") if advertise else None,
             peer_listen=parse_address(peer_listen) if peer_listen else None,
             has_seeds=options.seeds is not None,
+            pinned_peer_address=parse_address(pinned) if pinned else None,
+            is_seed_in_certificate=self._tls is None
+            or self._tls.covers_peer_host(parse_address(members[name]).host),
             groups=options.groups,
             buffer_bytes=buffer_share(options.buffer_memory, processes=1),
             ballast_bytes=BALLAST_BYTES,  # A spare file, which the node deletes on a full disk.
@@ -491,6 +495,14 @@ def buffer_share(buffer_memory: Size | None, processes: int) -> int:
     return share
 
 
+def given_paths(options: NodeOptions) -> list[str]:
+    """Return the node's directory and files, as its messages spell them."""
+    public = options.tls_cert, options.tls_key, options.tls_ca
+    peer = options.peer_tls_cert, options.peer_tls_key, options.peer_tls_ca
+    files = [parse_path(path).absolute() for path in (*public, *peer) if path]
+    return [str(path) for path in (options.data.absolute(), options.data.resolve(), *files)]
+
+
 def _preload(options: NodeOptions) -> None:
     """Import what only some nodes need, now rather than on the loop of a running node."""
     if options.join is not None or options.seeds is not None:
@@ -546,7 +558,8 @@ def _with_seeds(options: NodeOptions) -> NodeOptions:
     members = parse_seeds(options.seeds, port=bound)
     if options.name not in members:
         raise InvalidArgument(
-            f"--seeds names {', '.join(members) or 'no node'}, but not this node, {options.name!r}"
+            f"--seeds names {', '.join(members) or 'no node'}, but not this node, {options.name!r}; "
+            "add it to the list, or correct --name"
         )
     # The node's own name may not resolve yet, or still resolve to its previous address.
     own = Address(listen.host, parse_address(members[options.name]).port)

@@ -35,7 +35,10 @@ def parse_seeds(seeds: str | Sequence[str], *, port: int = PEER_PORT) -> dict[st
         if name in members:
             raise InvalidArgument(f"--seeds names {name!r} twice")
         if (host := address.host.lower()) in hosts:
-            raise InvalidArgument(f"--seeds lists the host {host} twice; each node needs its own")
+            raise InvalidArgument(
+                f"--seeds lists the host {host} twice; each node needs its own. On one machine, "
+                "use 127.0.0.1, 127.0.0.2 and so on, also in --listen, or use --cluster"
+            )
         hosts.add(host)
         members[name] = format_address(Address(host, address.port))
     return members

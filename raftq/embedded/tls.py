@@ -8,6 +8,7 @@ from typing import NamedTuple
 from raftq.env import Environment, Network
 from raftq.env.clock import RealClock
 from raftq.env.tls import DEFAULT_DAYS, MODES, certificates
+from raftq.env.tls.contexts import covers
 from raftq.env.tls.identity import EXPIRY_WARNING_DAYS, TlsIdentity
 from raftq.env.tls.stream import TlsNetwork, TlsPolicy
 from raftq.errors import InvalidArgument, ProtocolError
@@ -30,11 +31,15 @@ class TlsFiles(NamedTuple):
     ca: str | Path | None
 
 
-def _identity(files: TlsFiles, *, for_peers: bool) -> TlsIdentity:
+def _identity(files: TlsFiles, *, for_peers: bool, options: str) -> TlsIdentity:
+    """Load the files, which come from these options. Raises: InvalidArgument."""
     cert, key, ca = (parse_path(path).absolute() if path else None for path in files)
     assert cert is not None
     assert key is not None
-    return TlsIdentity(cert, key, ca, for_peers=for_peers, log=_log)
+    try:
+        return TlsIdentity(cert, key, ca, for_peers=for_peers, log=_log)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{error}; check {options}") from error
 
 
 def _missing_options(public: TlsFiles, peer: TlsFiles) -> list[str]:
@@ -66,9 +71,12 @@ class NodeTls:
         self.failures: Counter[str] = Counter()
         """Failed TLS connections, by port."""
         # An identity is a certificate with its key and CA, reloaded when the files change.
-        self._public = _identity(public, for_peers=False) if public.cert else None
+        options = "--tls-cert, --tls-key and --tls-ca"
+        self._public = _identity(public, for_peers=False, options=options) if public.cert else None
+        if any(peer):
+            options = "--peer-tls-cert, --peer-tls-key and --peer-tls-ca"
         files = TlsFiles(peer.cert or public.cert, peer.key or public.key, peer.ca or public.ca)
-        self._peer = _identity(files, for_peers=True)
+        self._peer = _identity(files, for_peers=True, options=options)
         self.identities = [each for each in (self._public, self._peer) if each is not None]
         if peer.cert and not self._peer.current().chain.leaf.is_for_nodes:
             raise InvalidArgument(
@@ -92,6 +100,9 @@ class NodeTls:
             # Stale: the files were refused, so earlier ones are in use.
             "is_stale": any(each.is_stale() for each in self.identities),
         }
+
+    def covers_peer_host(self, host: str) -> bool:
+        return covers(self._peer.current().chain.leaf.hosts, host)
 
     def expect_hosts(self, *, client: str, peer: str) -> None:
         """Set the hosts at which this node is dialled. A reload must keep them covered."""

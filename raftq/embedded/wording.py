@@ -1,12 +1,12 @@
 """Rewords what a node says for the program that embeds it: arguments of `Node` replace the flags of `raftq node`.
 
 The server writes each sentence once, with flags. Some come from peers of other releases or are stored in logs,
-so they are reworded where they leave the node. A quoted command keeps its own flags.
+so they are reworded where they leave the node. Commands, quoted values and the node's paths stay as they are.
 """
 
 import errno
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
@@ -35,40 +35,39 @@ _PHRASES: Final = {
     "tls_ca, --tls-ca or RAFTQ_TLS_CA": "`tls_ca`",
     "an empty --data": "an empty `data` directory",
     "see `raftq tls init --help`": "set `tls_cert`, `tls_key` and `tls_ca` from `raftq tls init`",
-    " --help`": "`",
+    "unset the RAFTQ_TLS_* and RAFTQ_PEER_TLS_* variables too": "leave out all TLS arguments",
     "stop that process, or choose another data directory": (
         "stop that process, choose another `data` directory, or pass `shared=True` in every process"
     ),
 }
 """Where a program has another remedy than an operator, or the mere name of an argument would read badly."""
 
-_CONFIGURE: Final = re.compile(r"run: raftq cluster configure (--[a-z-]+) (\d+)")
+_PHRASE: Final = f"(?P<phrase>{'|'.join(map(re.escape, _PHRASES))})"
+_CONFIGURE: Final = r"run: raftq cluster configure --(?P<setting>[a-z-]+) (?P<value>\d+)"
+_QUOTED: Final = r"""(?<!\w)(?:'[^']*'|"[^"]*")(?!\w)"""
 _COMMAND: Final = r"`raftq [^`]*`|: raftq .*?(?=[.;] |$)"
 _FLAG: Final = (
     rf"""(?<![\w/'"=.-])(?P<flag>{"|".join(ARGUMENTS)})(?![\w/-])"""
     r"(?: (?P<number>\d+)(?![\w.:])| (?P<address>\S+:\d+))?"
 )
-_COMMAND_OR_FLAG: Final = re.compile(f"{_COMMAND}|{_FLAG}")
 
 _DISK_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 _ADDRESS_ERRORS: Final = (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES, None)
 """From Python 3.12, asyncio gives no `errno` for an address of another machine."""
 
 
-def in_arguments(text: str) -> str:
-    """Return the text with arguments of `Node` in place of flags."""
-    for phrase, replacement in _PHRASES.items():
-        text = text.replace(phrase, replacement)
-    text = _CONFIGURE.sub(_configure_call, text)
-    return _COMMAND_OR_FLAG.sub(_argument, text)
+def in_arguments(text: str, paths: Sequence[str] = ()) -> str:
+    """Return the text with arguments of `Node` in place of flags, except within these absolute paths."""
+    kept = map(re.escape, sorted(paths, key=len, reverse=True))
+    return re.sub("|".join([*kept, _QUOTED, _PHRASE, _CONFIGURE, _COMMAND, _FLAG]), _replace, text)
 
 
-def _configure_call(found: re.Match[str]) -> str:
-    flag, value = found.groups()
-    return f"call `client.cluster.configure({flag.removeprefix('--').replace('-', '_')}={value})`"
-
-
-def _argument(found: re.Match[str]) -> str:
+def _replace(found: re.Match[str]) -> str:
+    if found["phrase"]:
+        return _PHRASES[found["phrase"]]
+    if found["setting"]:
+        setting = found["setting"].replace("-", "_")
+        return f"call `client.cluster.configure({setting}={found['value']})`"
     if found["flag"] is None:
         return found[0]
     argument = ARGUMENTS[found["flag"]]
@@ -78,7 +77,10 @@ def _argument(found: re.Match[str]) -> str:
 
 
 class FlagWording:
-    """Leaves a node's sentences as they are, for `raftq node`."""
+    """Leaves a node's sentences as they are, for `raftq node`. `paths` are those that the node was given."""
+
+    def __init__(self, paths: Sequence[str]) -> None:
+        self._paths = paths
 
     def text(self, text: str) -> str:
         return text
@@ -104,11 +106,11 @@ class ArgumentWording(FlagWording):
     """Names the arguments of `Node`."""
 
     def text(self, text: str) -> str:
-        return in_arguments(text)
+        return in_arguments(text, self._paths)
 
     def reword(self, error: BaseException) -> None:
         if isinstance(error, RaftqError):
-            error.args = (in_arguments(str(error)),)
+            error.args = (self.text(str(error)),)
         elif isinstance(error, OSError) and _is_of_disk(error):
             _add_remedy(error, "`data` must be a writable directory on a working disk with space")
 

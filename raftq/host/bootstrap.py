@@ -111,6 +111,11 @@ class Bootstrap:
     def remedy(self) -> str | None:
         """Say what to do if the configured members may never become one cluster."""
         identity = self.identity
+        if self.seeds and identity.state == "empty" and self.explanation is None:
+            return (
+                "start all seeds with the same --seeds, and with the same port in --listen, on an "
+                "address that the others can reach"
+            )
         others = sorted(self._configured.keys() - {identity.name})
         grow = "give every node --seeds in place of --cluster, and the empty ones join it"
         if others and identity.state == "empty":
@@ -143,7 +148,8 @@ class Bootstrap:
             warnings.append(
                 f"the member {member.name} has the peer address {Address(member.host, member.port)}, but node "
                 f"{self.identity.name!r} was given {given} for it. A member moves to the address in its "
-                "own --seeds once it reaches a quorum, so give every node the same list"
+                "own --seeds once it reaches a quorum, so give every node the same list. It stays "
+                "if its --peer-listen is the stored address, or its peer certificate lacks the new host"
             )
         return warnings
 

@@ -256,7 +256,7 @@ def decode(payload: bytes, *, name: str | None = None, boot: int = 0) -> Identit
         raise ClusterMismatch(
             f"the data directory belongs to node {fields['name']!r}, not {name!r}; "
             "give each node its own --data. A directory keeps its name: to use this one, set "
-            f"--name to {fields['name']!r}, and write {fields['name']}=HOST for it in --seeds"
+            f"--name to {fields['name']!r}, and write {fields['name'] + '=HOST'!r} in --seeds"
         )
     return Identity(
         name=fields["name"],

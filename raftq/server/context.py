@@ -48,6 +48,10 @@ class NodeConfig:
     """An empty data directory waits to be added to a cluster instead of bootstrapping one."""
     has_seeds: bool = False
     """`members` are seeds: they say where each node is now, whatever the cluster has stored."""
+    pinned_peer_address: Address | None = None
+    """--peer-listen, if it was given without --peer-advertise. A member that is stored there has not moved."""
+    is_seed_in_certificate: bool = True
+    """False if the node's peer certificate is not valid for the host of its own seed."""
     replication_factor: Literal[1, 3, 5] = 3
     """Applies to a new cluster only."""
     max_feature_level: int = FEATURE_LEVEL
@@ -106,12 +110,18 @@ class NodeContext:
 
     def peer_address(self) -> Address:
         """What the other nodes should dial."""
-        config, identity = self.config, self.host.identity
-        own = identity.member(config.name)
-        if config.has_seeds and levels.SCALING.at(identity.level):
-            own = next(seed for seed in config.members if seed.name == config.name)
+        config = self.config
+        own = self.host.identity.member(config.name)
         assert own is not None, "a node is one of its members"
+        if config.has_seeds and self._may_leave(Address(own.host, own.port)):
+            own = next(seed for seed in config.members if seed.name == config.name)
         return config.new_peer_address or Address(own.host, own.port)
+
+    def _may_leave(self, stored: Address) -> bool:
+        """Whether the node may take its seed's address. One that the others cannot use would cut it off."""
+        config, identity = self.config, self.host.identity
+        is_usable = config.is_seed_in_certificate and stored != config.pinned_peer_address
+        return levels.SCALING.at(identity.level) and (is_usable or len(identity.members) == 1)
 
     def peer_listen(self) -> Address:
         """Where the peer port is bound."""

@@ -12,6 +12,7 @@ from raftq.embedded import Node
 from raftq.embedded.address import free_addresses
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
+from raftq.env.tls import certificates
 from raftq.errors import ClusterMismatch
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")
@@ -78,9 +79,72 @@ def test_members_that_cannot_form_a_cluster_point_to_seeds(tmp_path):
             assert "seeds" in node.not_ready()[-1]
 
 
+def test_a_seed_with_another_client_port_is_told_why_it_waits(tmp_path):
+    begin_alone(tmp_path / "n1")
+    first_port, second_port, peer_port = free_ports(3)
+    seeds = [f"{name}={host}:{peer_port}" for name, host in HOSTS.items()]
+    with (
+        Node("n1", data=tmp_path / "n1", listen=f"127.0.0.1:{first_port}", seeds=seeds),
+        Node("n2", data=tmp_path / "n2", listen=f"127.0.0.2:{second_port}", seeds=seeds) as second,
+    ):
+        assert "the same port in `listen`" in second.not_ready()[-1]
+
+
+def test_a_single_node_does_not_serve_beside_a_cluster_that_refuses_its_password(tmp_path):
+    client_port, peer_port = free_ports(2)
+    seeds = [f"{name}={host}:{peer_port}" for name, host in HOSTS.items()]
+
+    def node(name, seeds):
+        listen, password = f"{HOSTS[name]}:{client_port}", f"the password of {name}"
+        return Node(name, data=tmp_path / name, listen=listen, seeds=seeds, admin_password=password)
+
+    def run_first():
+        with node("n1", seeds) as first:  # A slow response comes only after the start.
+            until(lambda: not first.is_running, seconds=90)
+            raise first.failed()
+
+    with node("n2", seeds[1:2]) as second:
+        with node("n1", seeds[:1]) as first:
+            first.ready(seconds=90)
+        second.ready(seconds=90)
+        with pytest.raises(ClusterMismatch, match="another admin password"):
+            run_first()
+
+
+def assert_seeds_move_nobody(root, ports, hosts, arguments):
+    """Forms a cluster with `members`, and then starts it with seeds that list `hosts`."""
+    client_port, peer_port = ports
+    members = {name: f"{HOSTS[name]}:{peer_port}" for name in hosts}
+    seeds = [f"{name}={host}:{peer_port}" for name, host in hosts.items()]
+    for forming in ({"members": members}, {"seeds": seeds}):
+        first, second = (
+            Node(name, data=root / name, listen=f"{HOSTS[name]}:{client_port}", **forming, **given)
+            for name, given in arguments.items()
+        )
+        with first, second, first.client(timeout=90) as client:
+            first.ready(seconds=90)
+            second.ready(seconds=90)
+            client.create_queue(next(iter(forming)))  # A move would be committed before this.
+            assert [each["peer"] for each in client.status()["nodes"]] == [*members.values()]
+
+
+def test_a_member_that_listens_on_a_network_for_peers_stays_there(tmp_path):
+    ports, hosts = free_ports(2), {"n1": "127.0.0.3", "n2": "127.0.0.4"}
+    arguments = {name: {"peer_listen": f"{HOSTS[name]}:{ports[1]}"} for name in hosts}
+    assert_seeds_move_nobody(tmp_path, ports, hosts, arguments)
+
+
+def test_a_member_does_not_move_to_a_host_that_its_certificate_lacks(tmp_path):
+    certificates.create(tmp_path, ["127.0.0.1", "127.0.0.2"], days=90)
+    names = {"peer_tls_cert": "node.pem", "peer_tls_key": "node.key", "peer_tls_ca": "ca.pem"}
+    files = {argument: tmp_path / name for argument, name in names.items()}
+    hosts = {"n1": "localhost", "n2": "127.0.0.2"}
+    assert_seeds_move_nobody(tmp_path, free_ports(2), hosts, dict.fromkeys(hosts, files))
+
+
 def test_a_directory_under_another_name_is_told_its_seed(tmp_path):
     begin_alone(tmp_path)
     client_port, peer_port = free_ports(2)
     seeds = [f"a=127.0.0.1:{peer_port}"]
-    with pytest.raises(ClusterMismatch, match="write n1=HOST for it"):
+    with pytest.raises(ClusterMismatch, match="write 'n1=HOST' in `seeds`"):
         Node("a", data=tmp_path, listen=f"127.0.0.1:{client_port}", seeds=seeds).open()

@@ -129,6 +129,24 @@ def test_errors_of_a_start_keep_their_types(tmp_path, run_in):
     assert str(caught.value).count("`data`") == 1
 
 
+@pytest.mark.parametrize("run_in", ["thread", "process"])
+def test_paths_and_names_that_look_like_flags_stay_intact(tmp_path, run_in):
+    data, name = tmp_path / "my --data dir", "a --join b"
+    with (
+        Node(name, data=data),
+        pytest.raises(InvalidArgument, match=re.escape(f"{data} is in use")),
+    ):
+        Node(name, data=data, run_in=run_in).open()
+    with pytest.raises(ClusterMismatch, match=f"set `name` to '{name}', and write '{name}=HOST'"):
+        Node(data=data, run_in=run_in).open()
+
+
+def test_an_unreadable_certificate_names_its_file_and_the_arguments(tmp_path):
+    missing = tmp_path / "no --tls-key here"
+    with pytest.raises(InvalidArgument, match=re.escape(str(missing)) + ".*check `tls_cert`"):
+        Node(data=tmp_path, tls_cert=missing, tls_key=missing, tls_ca=missing)
+
+
 def test_logs_and_reasons_name_arguments(tmp_path, caplog):
     caplog.set_level(logging.INFO, "raftq")
     with Node(data=tmp_path) as node:

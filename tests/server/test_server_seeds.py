@@ -9,6 +9,7 @@ from support.server_world import SHORT_LOGS
 
 from raftq.cli.cluster.commands import waiting_replacements
 from raftq.embedded.readiness import not_ready
+from raftq.embedded.seeds import PEER_PORT
 from raftq.host import Member
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import SimNetwork
@@ -368,8 +369,9 @@ def move(site, **hosts):
 
 async def assert_addresses_stored(site):
     def is_stored():
-        stored = ([member.host for member in identity(site, host).members] for host in site.nodes)
-        return all(hosts == list(site.nodes) for hosts in stored)
+        listed = [(host, PEER_PORT) for host in site.nodes]
+        stored = (identity(site, host).members for host in site.nodes)
+        return all([(each.host, each.port) for each in members] == listed for members in stored)
 
     await ready(site)
     await site.until("the new addresses", is_stored)
@@ -518,6 +520,29 @@ def test_all_nodes_return_at_new_addresses(lost):
         if lost:
             site.restore(lost, {})
         site.start(*site.nodes)
+        await assert_addresses_stored(site)
+        await assert_intact(site)
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "lost"),
+    [(("n2", "n1", "n3"), None), (("n2", "n1", "n3"), "n1"), (("n2", "n3", "n1"), "n1")],
+)
+def test_nodes_return_at_each_others_addresses(hosts, lost):
+    seeds = tuple(Member(name, host, PEER_PORT) for name, host in zip(THREE, hosts, strict=True))
+
+    async def scenario(site):
+        site.kill(*THREE)
+        volumes = {name: site.copy(name) for name in THREE if name != lost}
+        for seed in seeds:
+            site.restore(seed.host, volumes.get(seed.name, {}))
+            line = site.commands[seed.host]
+            config = replace(line.config, name=seed.name, members=seeds)
+            site.commands[seed.host] = replace(line, config=config)
+        site.nodes = hosts
+        site.start(*hosts)
         await assert_addresses_stored(site)
         await assert_intact(site)
 

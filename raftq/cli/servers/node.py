@@ -45,7 +45,7 @@ _EXIT_STATUS_MAX: Final = 255
 class Node(EmbeddedNode):
     """The node of this command, whose errors and logs name flags."""
 
-    _wording = FlagWording()
+    _wording = FlagWording
 
 
 def _option(kind: Any, text: str, *flags: str, **settings: Any) -> Callable[[str], Any]:

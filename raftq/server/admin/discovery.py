@@ -162,6 +162,9 @@ class SeedDiscovery:
         """Raise ClusterMismatch if a seed has another cluster, or a later state of this one without this directory."""
         results = await asyncio.gather(*map(self._status, self._seeds))
         identity = self._context.host.identity
+        for seed, result in zip(self._seeds, results, strict=True):
+            if self._is_wrong_password(result) and identity.member(seed.name) is None:
+                raise ClusterMismatch(_other_password_text(self._name, seed.name))
         earlier = {f"{cluster:032x}" for cluster in identity.earlier_clusters}
         for seed, status in _active(self._seeds, results).items():
             if status["cluster"] in earlier:
@@ -170,6 +173,11 @@ class SeedDiscovery:
                 raise ClusterMismatch(_two_clusters_text(self._name, seed.name))
             if identity.member(seed.name) is None:
                 await self._check_directory(seed, status)
+
+    def _is_wrong_password(self, result: ops.Status | RaftqError) -> bool:
+        """Only a node in a cluster can verify a password. An empty one may refuse a client that gives none."""
+        has_password = self._context.config.admin_verifier is not None
+        return has_password and isinstance(result, AuthenticationFailed)
 
     async def _check_directory(self, seed: Member, status: ops.Status) -> None:
         """Ask a member that this node does not know whether this directory is current. Raises: ClusterMismatch."""
@@ -263,6 +271,14 @@ def _two_clusters_text(name: str, seed: str) -> str:
         f"node {name!r} and its seed {seed!r} have the data of two different clusters, which cannot "
         f"be merged. Start one of them with an empty --data, and it joins the other. Keep its old "
         "directory: `raftq replay` copies the messages from there"
+    )
+
+
+def _other_password_text(name: str, seed: str) -> str:
+    return (
+        f"node {name!r} has the data of a single node, and its seed {seed!r} is in a cluster with "
+        "another admin password. Give every seed that cluster's password in RAFTQ_ADMIN_PASSWORD, "
+        "or correct --seeds"
     )
 
 

@@ -1,6 +1,6 @@
 """Background work that brings replicas, leaders and partitions in line with the metadata.
 
-`reconcile` runs on every node and drives `members`, `moves`, `feature_level` and, after quorum loss,
+`reconcile` runs on every node and drives `members`, `peer_address`, `moves`, `feature_level` and, after quorum loss,
 `offers`, `restart` and `replica_search`. The metadata leader runs `cluster` (with `planning` and
 `planner_versions`), `new_groups` and `queue_history`. `leader_balance` and `disk_pressure` transfer
 leaderships. `move_control` assembles what plans and monitors the moves of partitions between groups, which

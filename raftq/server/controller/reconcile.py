@@ -51,6 +51,7 @@ from raftq.server.controller.members import MembershipController
 from raftq.server.controller.moves import advance_metadata_group, advance_move
 from raftq.server.controller.new_groups import first_groups
 from raftq.server.controller.offers import RecoveryOffers
+from raftq.server.controller.peer_address import next_peer_address
 from raftq.server.controller.placement_repair import may_have_arrived
 from raftq.server.controller.restart import GroupRestarts
 from raftq.server.controller.work_backlog import WorkBacklog
@@ -258,9 +259,8 @@ class Reconciler:
                     labels=labels,
                 ),
             )
-        host, port = context.peer_address()
-        # The address is this node's already, or another member has yet to move away from it.
-        if all((member.host, member.port) != (host, port) for member in identity.members):
+        if (next_address := next_peer_address(context)) is not None:
+            host, port = next_address
             moved = JoinNode(
                 name=identity.name, incarnation=identity.incarnation, host=host, port=port
             )
