@@ -259,7 +259,7 @@ def test_rolling_restarts_move_a_loaded_cluster_to_tls(certs, tmp_path):
 @pytest.mark.parametrize(
     ("option", "name", "words"),
     [
-        ("tls_key", None, "also needs --tls-key"),
+        ("tls_key", None, "also needs `tls_key`"),
         ("tls_key", "ca.key", "does not match"),
         ("tls_key", "missing", "cannot read the TLS key"),
         ("tls_key", "-----BEGIN PRIVATE", "not its PEM content"),
