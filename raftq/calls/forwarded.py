@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 from raftq.calls.grants import NeededGrant
 from raftq.calls.names import sqs_id_at
+from raftq.calls.reading import flows_in
 from raftq.calls.returns import SHOWN_DEDUP_ID, DeadLetterReturner, Kept, Sent
 from raftq.client.client import AsyncClient
 from raftq.client.message import BaseMessage
@@ -136,6 +137,8 @@ class SubscriptionReturn:
     in_flight: int = 0
     """Dead letters that were left, because they are in flight to a consumer of the dead-letter queue."""
     unreadable: int = 0
+    flows: dict[str, str] = field(default_factory=dict)
+    """The flows of the returned jobs: by id, the queue of those jobs."""
 
     async def run(self, on_progress: Callable[[int, int], None]) -> None:
         """Make one pass over the dead-letter queue. Raises: RaftqError.
@@ -179,3 +182,4 @@ class SubscriptionReturn:
 
     def _count(self, sent: Sent) -> None:
         self.returned += len(sent)
+        self.flows |= dict.fromkeys(flows_in(each.body for each in sent), self.origin.queue)

@@ -6,6 +6,7 @@ Celery message, only the task's name is read.
 
 import json
 import re
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Annotated, Any, Final
 
@@ -68,6 +69,11 @@ def call_in(body: bytes) -> Call | None:
     if call.flow is not None and not 0 <= call.flow["step"] < _STEP_LIMIT:
         call = msgspec.structs.replace(call, flow=None)
     return call
+
+
+def flows_in(bodies: Iterable[bytes]) -> list[str]:
+    """Return the ids of the flows (workflows) that the calls among these bodies claim to belong to."""
+    return [call.flow["id"] for call in map(call_in, bodies) if call and call.flow]
 
 
 def begins_like_call(body: bytes) -> bool:

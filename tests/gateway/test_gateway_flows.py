@@ -369,6 +369,60 @@ def test_the_retry_of_a_member_says_that_its_flow_needs_one_too(album, way):
         assert advice in visitor.read(page)
 
 
+@pytest.mark.parametrize("way", ["all", "named", "button"])
+def test_the_redrive_of_a_member_says_that_its_flow_needs_a_retry(album, way):
+    album.broken.add(1)
+    jobs = [album.start(), album.start()]
+    with album.working():
+        for job in jobs:
+            wait_for_death(job)
+    queue, visitor = f"{album.prefix}default", album.site.visitor
+    [member] = [each["id"] for each in album.shown(jobs[0].id)["flow"]["failed"]]
+    if way == "all":
+        assert "flow" not in album.run("redrive", queue, "--reason", "expired", group="dead").stdout
+        text = album.run("redrive", queue, group="dead").stdout
+        assert all(f"retried too: `raftq job retry {job.id}" in text for job in jobs)
+    elif way == "named":
+        shown = json.loads(album.run("redrive", queue, member, "--json", group="dead").stdout)
+        assert [(each["id"], each["needs_retry"]) for each in shown["flows"]] == [
+            (jobs[0].id, True)
+        ]
+    else:
+        page = visitor.do(f"/ui/queues/{queue}/redrive", all="1")
+        assert "jobs of 2 flows. A flow that is dead goes on only if" in visitor.read(page)
+
+
+def test_the_return_of_a_member_says_that_its_flow_needs_a_retry(album):
+    queue, holder = f"{album.prefix}default", f"{album.prefix}dead"
+    album.site.admin.create_queue(holder)
+    album.site.admin.create_queue(queue, dead_letter_queue=holder, dedup_window="1d")
+    album.broken.add(1)
+    job = album.start()
+    with album.working():
+        wait_for_death(job)
+    until(lambda: album.site.admin.describe_queue(holder).depth)
+    text = album.run("return", queue, group="dead").stdout
+    assert f"retried too: `raftq job retry {job.id}" in text
+
+
+@pytest.mark.parametrize("words", [["dead", "redrive"], ["job", "retry", "--queue"]])
+def test_the_advice_keeps_a_claimed_flow_as_text(album, words):
+    admin, queue = album.site.admin, f"{album.prefix}default"
+    album.start()
+    for claim in (
+        f"{album.flows}:0:0:\x1b[2J[red]$(id)\n",
+        "\x1b[2J",
+        f"{album.flows}:0:{'9' * 5_000}:a",
+    ):
+        call = {"task": "resize", "args": [1], "id": "a", "flow": {"id": claim, "step": 0}}
+        admin.send(queue, json.dumps(call).encode())
+        admin.nack(admin.receive(queue, wait=10), reject=True)
+    text = album.run(*words[1:], queue, group=words[0]).stdout
+    assert " 3 " in text
+    assert "\x1b" not in text
+    assert "raftq job retry" not in text
+
+
 def test_the_front_page_lists_raftqs_own_queues_only_on_request_or_in_trouble(album):
     def listed(query=""):
         pages = "".join(album.site.visitor.pages(f"/ui{query}"))

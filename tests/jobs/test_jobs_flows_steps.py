@@ -314,6 +314,38 @@ def test_a_flow_outwaits_the_workers_of_another_service():
         assert site.run(job.aresult(125)) == 6
 
 
+def test_many_waiting_flows_are_delivered_at_a_bounded_rate(monkeypatch):
+    monkeypatch.setattr("raftq.jobs.flows.requeues._RETURNS_PER_SECOND", 1)
+    with simulated() as site:
+        jobs = [site.chain(1, number) for number in range(40)]
+        site.start("m1", site.mail)
+        site.world.run(60)
+        deliveries = sum(site.run(job.astatus()).delivery_count for job in jobs)
+        assert deliveries <= 60 + 4 * len(jobs)
+        site.start("w1")
+        assert [site.result(job) for job in jobs] == list(range(40))
+
+
+def test_a_retry_finds_the_call_in_doubt_that_a_worker_could_not_look_for(monkeypatch):
+    async def find_nothing(_journal, _plan):
+        return []
+
+    monkeypatch.setattr("raftq.jobs.flows.runner.find_in_doubt", find_nothing)
+    with simulated() as site:
+        job = site.flow([("step", 1, 3 * WINDOW)])
+        site.start("w1")
+        site.world.until(lambda: site.runs, 60)
+        site.machines["w1"].kill()
+        site.world.run(2 * WINDOW)
+        site.start("w2")
+        with pytest.raises(JobFailed, match="may have been sent"):
+            site.result(job)
+        details = site.run(find_job(site.client, job.id, None))
+        site.run(RetryOrCancel(site.client, "retry").change([details.seen]))
+        assert site.result(job) == [1]
+        assert site.run(site.stored()) == [1]
+
+
 def test_another_service_does_not_take_an_early_ack_for_a_success():
     with simulated() as site:
         job = site.flow([("early",)])
@@ -354,3 +386,54 @@ def test_the_advice_after_a_members_retry_follows_its_flow():
         assert running.need.startswith("goes on")
         site.run(site.client.purge_queue("raftq-flows"))
         assert "has ended" in site.run(advice(job))[0].need
+
+
+@pytest.mark.parametrize("outage", [None, 2 * WINDOW])
+def test_an_abort_at_each_write_of_a_step_stops_its_job(outage):
+    with simulated() as site:
+        for point in range(3, 12):
+            with pytest.MonkeyPatch.context() as patch:
+                reached = interrupt_at(patch, site, point)
+                first = 10 * point
+                steps = [("step", first)], [("step", first + 1, 600)], [("step", first + 2)]
+                job = site.flow(*steps)
+                site.start("w1")
+                site.world.until(lambda: reached, 60)  # noqa: B023
+            if outage is not None:
+                site.machines["w1"].kill()
+                site.world.run(outage)
+            aborting = site.world.client_process.spawn(job.aabort(timeout=100))
+            if outage is not None:
+                site.world.run(1)
+                site.start("w1")
+            site.world.until(aborting.done, 120)
+            assert aborting.result()
+            site.world.run(5)
+            assert site.run(site.client.describe_queue("shop")).depth == 0
+            assert (site.runs[first + 1], site.runs[first + 2]) <= (1, 0)
+            site.stop("w1")
+
+
+def test_an_on_failure_waits_for_a_worker_that_has_its_queue():
+    async def start(jobs):
+        async with jobs.flow() as flow:
+            flow.add(jobs.by_name["step"], 1, 600)
+            flow.on_failure(jobs.by_name["step"], 2)
+        return flow.job
+
+    with simulated() as site:
+        job = site.run(start(site.sender))
+        site.start("w1")
+        site.world.until(lambda: site.runs, 60)
+        site.world.run(1)
+        site.machines["w1"].kill()
+        site.world.run(10)
+        site.run(site.client.purge_queue("shop"))
+        site.start("m1", site.mail)
+        site.world.run(3 * WINDOW)
+        assert site.journal(job).state.death is not None
+        site.start("w1")
+        with pytest.raises(JobFailed, match="step 1 has failed"):
+            site.result(job)
+        site.world.run(5)
+        assert site.runs[2] == 1

@@ -1,21 +1,30 @@
 """Says what a flow (a workflow) still needs after a tool has retried some of its jobs, and not the flow itself."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftq.calls.finding import JobFinder
+from raftq.calls.forwarded import DeadLetterOrigin
 from raftq.calls.grants import current_user
 from raftq.calls.ids import JobId
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.calls.ownership import OwnerLookup
+from raftq.calls.reading import flows_in
 from raftq.calls.seen import WAITING
 from raftq.client.client import AsyncClient
+from raftq.client.message_walk import MessageStateRange, MessageWalker
+from raftq.client.options import OFFSET_MAX
+from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import JobNotFound, RaftqError
 from raftq.flow_queues import holds_flows
+from raftq.limits import MIB
 
 _LOOKED_UP_MAX: Final = 20
 """Each flow costs several requests, and one retry can reach the jobs of thousands."""
+_READ_LETTERS_MAX: Final = 10_000
+_READ_BYTES_MAX: Final = 16 * MIB
+"""A redrive reads no dead letters itself, and must stay quick however many there are."""
 
 _DEAD: Final = "is dead, and goes on only if it is retried too"
 _RUNNING: Final = "goes on once its step has succeeded, but needs a retry if it fails first"
@@ -36,6 +45,44 @@ class FlowAdvice(NamedTuple):
 
     def __str__(self) -> str:
         return f"the flow {self.flow} {self.need}"
+
+
+async def flows_of_dead(
+    client: AsyncClient,
+    origin: DeadLetterOrigin,
+    *,
+    partition: int | None = None,
+    positions: Sequence[tuple[int, int]] | None = None,
+) -> dict[str, str]:
+    """Return the argument of `advise_on_flows` for a redrive that is yet to happen. It raises no `RaftqError`."""
+
+    def is_chosen(row: MessageStateRange) -> bool:
+        return row.state == "dead" and (not origin.reason or row.reason == origin.reason)
+
+    flows: dict[str, str] = {}
+    with suppress(RaftqError):
+        if not (await client.get_queue(origin.queue)).config.get("dedup_window_us"):
+            return flows  # No flow sends to such a queue.
+        # A refused request would fill the audit trail.
+        user = await current_user(client)
+        if origin.subscription != DEFAULT_SUBSCRIPTION or not user.may("receive", origin.queue):
+            return flows
+        letters = await MessageWalker.open(client, origin.queue)
+        if positions is None:
+            numbers = range(letters.partitions) if partition is None else [partition]
+            ranges = [(number, range(OFFSET_MAX)) for number in numbers]
+        else:
+            ranges = [(number, range(offset, offset + 1)) for number, offset in positions]
+        letters_left, bytes_left = _READ_LETTERS_MAX, _READ_BYTES_MAX
+        for number, offsets in ranges:
+            async for step in letters.walk(number, offsets, tried="dead", keeps=is_chosen):
+                bodies = [each.message.body for each in step.found]
+                flows |= dict.fromkeys(flows_in(bodies), origin.queue)
+                letters_left -= len(bodies) + step.unreadable
+                bytes_left -= sum(map(len, bodies))
+                if letters_left <= 0 or bytes_left <= 0:
+                    return flows
+    return flows
 
 
 async def advise_on_flows(client: AsyncClient, queues: Mapping[str, str]) -> list[FlowAdvice]:

@@ -17,6 +17,7 @@ from raftq.calls.flows.members import (
     FlowMember,
     by_queue,
     confirmed,
+    find_in_doubt,
     is_sent_by,
     members_of,
     statuses_of,
@@ -51,6 +52,8 @@ class FlowRetry:
     """Those in a dead-letter queue or back from one, each with its job."""
     gone: list[FlowMember] = field(default_factory=list)
     """Those to send anew."""
+    found: list[FlowMember] = field(default_factory=list)
+    """Those that are in their queues, although the journal has no receipt."""
 
     @property
     def grants(self) -> list[NeededGrant]:
@@ -78,7 +81,11 @@ async def plan_retry(client: AsyncClient, flow: SeenJob) -> FlowRetry | None:
         # No worker may have recorded the flow's death, or its retry may be prepared already.
         if journal.state.death is None:
             return None
-        return await _sort_members(client, journal, members_of(journal, plan))
+        # The worker that gave up on these may have been unable to look. They must not be sent again.
+        found = await find_in_doubt(journal, plan)
+        retry = await _sort_members(client, journal, members_of(journal, plan) + found)
+        retry.found = found
+        return retry
     except (MalformedTask, NewerPlan):
         return None  # A worker decides what becomes of such a flow.
 
@@ -121,7 +128,9 @@ async def prepare_retry(client: AsyncClient, retry: FlowRetry, retry_jobs: Retry
     for queue, own in by_queue(retry.dead).items():
         await client.redrive(queue, offsets=[member.receipt for member in own])
     moved, lost = await _return_forwarded(client, retry.forwarded, retry_jobs)
-    await _record_retry(retry.journal, [member.number for member in retry.gone + lost], moved)
+    resend = {member.number for member in retry.gone + lost}
+    found = {each.number: each.receipt for each in retry.found if each.number not in resend}
+    await _record_retry(retry.journal, sorted(resend), found | moved)
 
 
 async def _record_retry(journal: FlowJournal, resend: list[int], moved: dict[int, Receipt]) -> None:

@@ -133,7 +133,7 @@ class Retried(_BaseRecord, frozen=True, kw_only=True):
     resend: list[int] = []
     """The members whose jobs cannot be redriven, and so need new ones."""
     moved: MemberReceipts = MemberReceipts()
-    """The members that have returned from a dead-letter queue."""
+    """The members that have returned from a dead-letter queue, or were in doubt and are found."""
 
 
 class Aborted(_BaseRecord, frozen=True, kw_only=True):

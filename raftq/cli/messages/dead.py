@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from raftq.calls.finding import JobFinder
+from raftq.calls.flows.advice import FlowAdvice, advise_on_flows, flows_of_dead
 from raftq.calls.forwarded import DeadLetterOrigin
 from raftq.calls.member_errors import with_member_errors
 from raftq.calls.names import NamedPosition
@@ -41,6 +42,7 @@ from raftq.cli.framework.output import (
 )
 from raftq.cli.framework.tables import print_table
 from raftq.cli.messages.dead_forwarded import ForwardingAdvice, find_forwarding, return_letters
+from raftq.cli.messages.flow_advice import flow_fields, print_flows
 from raftq.client.client import AsyncClient
 from raftq.client.results import DeadLetter, Redriven
 from raftq.endings import REJECTED
@@ -207,19 +209,25 @@ def redrive(
     ```
     """
     names = read_names(positions or [], partition)
+    origin = DeadLetterOrigin(name, subscription, reason)
+    flows: list[FlowAdvice] = []
 
     async def redrive_chosen(client: AsyncClient) -> tuple[Redriven, ForwardingAdvice | None]:
+        offsets = await find_messages(client, name, names) if names else None
+        chosen = [(number, offset) for number, offset, *_ in offsets] if offsets else None
+        members: dict[str, str] = {}
+        if not dry_run:
+            members = await flows_of_dead(client, origin, partition=partition, positions=chosen)
         redriven = await client.redrive(
             name,
             subscription=subscription,
             reason=reason,
             partition=partition,
-            offsets=await find_messages(client, name, names) if names else None,
+            offsets=offsets,
             dry_run=dry_run,
         )
-        return redriven, await find_forwarding(
-            client, servers, DeadLetterOrigin(name, subscription, reason)
-        )
+        flows.extend(await advise_on_flows(client, members))
+        return redriven, await find_forwarding(client, servers, origin)
 
     done, forwarding = with_client(servers, redrive_chosen)
     if as_json:
@@ -231,6 +239,7 @@ def redrive(
                 "by_reason": dict(done.by_reason),
                 "dry_run": dry_run,
                 **(forwarding._asdict() if forwarding else {}),
+                **flow_fields(flows),
             }
         )
         return
@@ -240,6 +249,7 @@ def redrive(
         f"{verb} {counted(done.count, 'dead letter')} of {name}"
         + (f" ({reasons})" if reasons else "")
     )
+    print_flows(flows, servers)
     if forwarding:
         forwarding.show()
 

@@ -8,6 +8,7 @@ from typing import Annotated, NamedTuple
 
 import typer
 
+from raftq.calls.flows.advice import FlowAdvice, advise_on_flows
 from raftq.calls.forwarded import DeadLetterOrigin, SubscriptionReturn, grants_to_return
 from raftq.calls.grants import NeededGrant, require_grants
 from raftq.cli.framework.connect import with_client
@@ -23,6 +24,7 @@ from raftq.cli.framework.options import (
 from raftq.cli.framework.output import print_json, print_text, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.suggestions import suggested
+from raftq.cli.messages.flow_advice import flow_fields, print_flows
 from raftq.client.client import AsyncClient
 from raftq.client.results import QueueDescription
 from raftq.endings import DEAD_LETTER_REASONS
@@ -96,7 +98,7 @@ def return_letters(
     ```
     """
 
-    async def work(client: AsyncClient) -> SubscriptionReturn:
+    async def work(client: AsyncClient) -> tuple[SubscriptionReturn, list[FlowAdvice]]:
         queue = await client.describe_queue(name)
         origin = DeadLetterOrigin(name, subscription, reason)
         source = holder or _dead_letter_queue(queue, subscription, servers)
@@ -108,13 +110,14 @@ def return_letters(
                 f"queue {name!r} has no subscription {subscription!r}; "
                 f"give -s with one of {', '.join(sorted(queue.subscriptions))}"
             )
-        return returning
+        return returning, await advise_on_flows(client, returning.flows)
 
-    done = with_client(servers, work)
+    done, flows = with_client(servers, work)
     if as_json:
-        print_json(_result_map(done))
+        print_json(_result_map(done) | flow_fields(flows))
     else:
         _print_result(done)
+        print_flows(flows, servers)
     if done.unreadable:
         with after_effect(has_effect=done.returned > 0 and not dry_run):
             raise AccessDenied(

@@ -21,6 +21,7 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import print_json, print_text, print_warning
 from raftq.cli.framework.suggestions import suggested
+from raftq.cli.messages.flow_advice import flow_fields, print_flows
 from raftq.cli.messages.job_options import (
     DryRunOption,
     IdsArgument,
@@ -32,7 +33,6 @@ from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.text.plurals import counted
 
-_FLOWS_SHOWN: Final = 10
 _DONE: Final = {"retry": "retried", "cancel": "cancelled"}
 
 
@@ -147,16 +147,12 @@ def _change_jobs(
             "kept": changer.kept.total(),  # Dead jobs that no worker would get, or begun flows.
             "kept_by_reason": changer.kept,
             "by_task": changer.by_task,
+            **flow_fields(flows),
         }
-        if flows:
-            counts["flows"] = [
-                {"id": each.flow, "needs_retry": each.needs_retry, "note": str(each)}
-                for each in flows
-            ]
         print_json({**counts, "skipped": skipped, "new_ids": new_ids, "dry_run": dry_run})
     else:
         _print_result(changer, skipped, new_ids)
-        _print_flows(flows, servers)
+        print_flows(flows, servers)
     dead_jobs = changer.changed + changer.kept.total()
     if action == "retry" and (command := _run_command(servers, chosen, skipped, dead_jobs)):
         advice = f"only dead jobs are retried; to run waiting ones now, use `{command}`"
@@ -204,16 +200,6 @@ def _print_result(changer: RetryOrCancel, skipped: dict[str, str], new_ids: dict
     if action == "cancel" and "dead" in skipped.values():
         print_text(
             "a dead job does not run again; `raftq dead purge` discards all those of a queue"
-        )
-
-
-def _print_flows(flows: list[FlowAdvice], servers: ServerOptions) -> None:
-    for each in flows[:_FLOWS_SHOWN]:
-        command = suggested(servers, "job retry", each.flow)
-        print_text(f"{each}: `{command}`" if each.needs_retry else str(each))
-    if others := len(flows[_FLOWS_SHOWN:]):
-        print_text(
-            f"{counted(others, 'more flow')} may need a retry; `raftq job list` shows dead ones"
         )
 
 

@@ -7,6 +7,8 @@ import asyncio
 from contextlib import suppress
 from urllib.parse import parse_qsl
 
+from raftq.calls.flows.advice import flows_of_dead
+from raftq.calls.forwarded import DeadLetterOrigin
 from raftq.calls.member_errors import with_member_errors
 from raftq.client.browse import PAGE_BYTES, PeekedMessage, SearchPosition
 from raftq.client.reading.budget import make_room
@@ -53,6 +55,7 @@ async def page(visit: Visit, params: Params) -> Context:
         "has_more": len(letters) > size,
         "target": None if context["lost_target"] else description.config.get("dead_letter_queue"),
         "redriven": integer(params, "redriven"),
+        "redriven_flows": integer(params, "flows"),
     }
 
 
@@ -88,13 +91,15 @@ async def details(
     return await asyncio.gather(*map(letter, found))
 
 
-def _after_redrive(params: Params, count: int) -> str:
+def _after_redrive(params: Params, count: int, flows: int = 0) -> str:
     """Return the URL to go to: the search that found the message, or else the list of dead letters."""
     search = dict(parse_qsl(params.get("search", "")))
     query: dict[str, str] = {
         key: search[key] for key in ("id", "q", "view", "partition", "from") if key in search
     }
     query["subscription"] = params.get("subscription", DEFAULT_SUBSCRIPTION)
+    if flows:
+        query["flows"] = str(flows)
     return queue_url(params["name"], "messages" if search else "dead", **query, redriven=count)
 
 
@@ -106,8 +111,10 @@ async def redrive(visit: Visit, params: Params) -> str:
         raise InvalidArgument("give the partition and offset of a dead letter, or `all`")
     name, subscription = params["name"], params.get("subscription", DEFAULT_SUBSCRIPTION)
     await visit.require_same_queue(name, integer(params, "queue_id"))
+    origin = DeadLetterOrigin(name, subscription)
+    flows = await flows_of_dead(visit.client, origin, positions=offsets)
     done = await visit.client.redrive(name, subscription=subscription, offsets=offsets)
-    return _after_redrive(params, done.count)
+    return _after_redrive(params, done.count, len(flows))
 
 
 async def move_one(visit: Visit, params: Params) -> str:

@@ -125,6 +125,7 @@ async def page(visit: Visit, params: Params) -> Context:
         "ids": [await original_id(visit.call, queue, each.message) for each in found.found],
         "letters": await dead_letters.details(visit, queue.name, subscription, found.found),
         "redriven": integer(params, "redriven"),
+        "redriven_flows": integer(params, "flows"),
         "search": urlencode(query | {"from": f"{start.partition}:{start.offset}"}),
         "is_full": found.is_full(pages.MESSAGES_PER_PAGE),
         "start": start,

@@ -10,6 +10,7 @@ queues    creates the queue of flows and the journal, and stores a plan
 consumer  receives a worker's flows, without using its job slots
 leases    keeps received flows in flight
 runner    runs one flow as far as it can go
+requeues  delays the flows that a worker leaves to others
 sending   enqueues one step, exactly once
 exposure  finds an encrypted task in a flow whose queue or logs are plain
 records   reads the results of a wide step in one pass

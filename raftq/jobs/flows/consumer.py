@@ -28,7 +28,6 @@ from raftq.client.borrowed_keys import check_key
 from raftq.client.client import BaseClient
 from raftq.client.compat.older_nodes import lacks_operation
 from raftq.client.consuming.settle import sendable
-from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.queue_lookup import may_exist
 from raftq.client.results import QueueSummary
@@ -41,9 +40,10 @@ from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.flows.cleanup import JournalCleanup
-from raftq.jobs.flows.leases import FlowLease, FlowLeases, Requeue
+from raftq.jobs.flows.leases import FlowLease, FlowLeases, WorkerFull
 from raftq.jobs.flows.queues import provide_journal
-from raftq.jobs.flows.runner import FlowRunner, RunnerServices, left_to_others
+from raftq.jobs.flows.requeues import LeaveToOthers, RequeueDelays
+from raftq.jobs.flows.runner import FlowRunner, RunnerServices
 from raftq.jobs.flows.sending import TargetQueues
 from raftq.jobs.flows.successes import FlowSuccesses, save_dead_flows
 from raftq.jobs.outcomes import UNFINISHED, latest_outcome
@@ -62,6 +62,8 @@ _REFUSED_SECONDS: Final = 10.0
 _CHECK_SECONDS: Final = 10.0
 """How long the grants and the queues count as checked."""
 _RECEIVE_SECONDS: Final = 5.0
+_PARKED_SECONDS: Final = 30.0
+"""How long a flow that a full worker has requeued stays in its queue."""
 _VISIBILITY_US: Final[int] = DEFAULTS["visibility_timeout_us"]
 _SAVED_AT_ONCE: Final = 64
 _WARN_EVERY_SECONDS: Final = 600
@@ -82,6 +84,7 @@ class FlowConsumer:
         self._targets = TargetQueues(client, self._queues, tasks)  # Checks the calls' queues.
         self._waits = MessageWaits(client)
         self._leases = FlowLeases(client)  # The flows in flight here, whose timeouts it extends.
+        self._delays = RequeueDelays()
         self._cleanup = JournalCleanup(client, settings)  # Deletes the records of ended flows.
         self._loop = asyncio.get_running_loop()
         self._background: list[asyncio.Task[None]] = []
@@ -235,13 +238,18 @@ class FlowConsumer:
             except MalformedTask as error:
                 reason = sendable(f"MalformedTask: {error}")
                 await self._client.nack([message], reject=True, reason=reason)
-            except Requeue as requeue:
-                await self._requeue(message, requeue)
+            except WorkerFull:
+                await self._client.nack([message], delay=_PARKED_SECONDS, count=False)
+            except LeaveToOthers as problem:
+                _warn(f"a flow waits for another worker: {problem}")
+                delay = self._delays.next(message.delivery_count, problem.blocked_seconds)
+                reason = sendable(str(problem))
+                await self._client.nack([message], delay=delay, count=False, reason=reason)
 
     async def _run_flow(
         self, services: RunnerServices, log_of_flows: QueueSummary, lease: FlowLease
     ) -> None:
-        """Run one delivered flow, and turn its errors into a requeue. Raises: MalformedTask, Requeue."""
+        """Run one delivered flow. Raises: MalformedTask, WorkerFull, and LeaveToOthers for any other error."""
         message = lease.message
         try:
             flow = JobId.of(decode(message.body), message)
@@ -251,19 +259,13 @@ class FlowConsumer:
             await runner.run()
         except StaleReceipt:
             return  # Another worker has it now, or it was purged.
-        except (MalformedTask, Requeue):
+        except (MalformedTask, LeaveToOthers, WorkerFull):
             raise
         except (RaftqError, NewerPlan) as error:  # `NewerPlan`: only a later release can read it.
-            raise left_to_others(lease, describe(error)) from error
+            raise LeaveToOthers(describe(error)) from error
         except Exception as error:  # Rule 2.
             log.exception("cannot run the flow in %r", message)
-            raise left_to_others(lease, describe(error)) from error
-
-    async def _requeue(self, message: BaseMessage, requeue: Requeue) -> None:
-        if requeue.reason:
-            _warn(f"a flow waits for another worker: {requeue.reason}")
-        reason = sendable(requeue.reason)
-        await self._client.nack([message], delay=requeue.seconds, count=False, reason=reason)
+            raise LeaveToOthers(describe(error)) from error
 
     async def has_work(self) -> bool:
         """Return whether a flow can go on now, which keeps a `--burst` worker alive. Raises: RaftqError."""

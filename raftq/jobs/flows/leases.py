@@ -27,19 +27,13 @@ _CAPACITY_WAIT_SECONDS: Final = 1.0
 _IN_FLIGHT_MAX: Final = 50_000
 _IN_FLIGHT_BYTES_MAX: Final = 128 * MIB
 """Beyond these, a flow waits in its queue and not in the worker's memory."""
-_PARKED_SECONDS: Final = 30.0
 
 _EXTENSIONS_PER_TIMEOUT: Final = 3
 _EXTENDED_TOGETHER: Final = 5_000
 
 
-class Requeue(Exception):
-    """The flow goes back to its queue for this many seconds. `reason` becomes its last error."""
-
-    def __init__(self, seconds: float, reason: str = "") -> None:
-        super().__init__(reason)
-        self.seconds = seconds
-        self.reason = reason
+class WorkerFull(Exception):
+    """The flow must wait in its queue, because the worker has too many."""
 
 
 class FlowLease:
@@ -72,7 +66,7 @@ class FlowLease:
         unrecorded: FlowMember | None = None,
         full_queues: Sequence[str] = (),
     ) -> Iterator[None]:
-        """Count the flow as idle, so that others can be received. Raises: Requeue if the worker is full."""
+        """Count the flow as idle, so that others can be received. Raises: WorkerFull."""
         self._leases.begin_wait()
         self.awaited = awaited
         self.unrecorded = unrecorded
@@ -140,7 +134,7 @@ class FlowLeases:
 
     def begin_wait(self) -> None:
         if len(self._in_flight) > _IN_FLIGHT_MAX or self._bytes > _IN_FLIGHT_BYTES_MAX:
-            raise Requeue(_PARKED_SECONDS)
+            raise WorkerFull
         self._idle += 1
         self._has_capacity.set()
 

@@ -36,21 +36,17 @@ from raftq.client.client import BaseClient
 from raftq.client.consuming.settle import sendable
 from raftq.client.waiting import MessageWaits
 from raftq.endings import REJECTED
-from raftq.env import ambient
 from raftq.errors import AccessDenied, Conflict, QueueFull, RaftqError
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.flows.endings import NO_RECORD, describe_failures, without_outcome
-from raftq.jobs.flows.leases import FlowLease, Requeue
+from raftq.jobs.flows.leases import FlowLease, WorkerFull
+from raftq.jobs.flows.requeues import LeaveToOthers
 from raftq.jobs.flows.sending import CannotSend, FlowCalls, InDoubt, SentPart, TargetQueues, Unsent
 from raftq.jobs.flows.successes import FlowSuccesses, RemainingMembers
 from raftq.jobs.outcomes import JobOutcome, decode_outcome, without_shape
 from raftq.worker.logs import describe, escape, log
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=15.0)
-_LEFT_SECONDS: Final = Backoff(first=0.1, limit=120.0)
-"""How long a flow that is left to other workers stays in its queue (rule 4)."""
-_DELIVERIES_PER_ROUND: Final = 8
-"""Such a flow passes several workers in quick succession, or each wrong one would cost a whole pause."""
 _CANCEL_SECONDS: Final = 30.0
 """An aborted plan waits this long in its queue, so that no worker takes it before it is cancelled."""
 _OUTCOME_SECONDS: Final = Backoff(first=0.02, limit=5.0)
@@ -94,19 +90,6 @@ class _FlowFailed(Exception):
         self.record = Died(cause=cause, failed=failed, acknowledged=rest.acknowledged)
 
 
-def left_to_others(lease: FlowLease, problem: str, blocked_seconds: float | None = None) -> Requeue:
-    """Return the exception that requeues a flow for another worker. It backs off after each round."""
-    rounds, turn = divmod(lease.message.delivery_count, _DELIVERIES_PER_ROUND)
-    if turn:
-        return Requeue(_LEFT_SECONDS.first, problem)
-    if blocked_seconds is None:
-        seconds = _LEFT_SECONDS.pause(2 * rounds)
-    else:
-        seconds = _LEFT_SECONDS.after(blocked_seconds / 4)
-    # In step with the workers' long polls, the flow would always reach the same ones.
-    return Requeue(seconds * ambient.uniform(0.5, 1.0), problem)
-
-
 class FlowRunner:
     """Advances one flow during one delivery of its plan."""
 
@@ -123,10 +106,10 @@ class FlowRunner:
         self._last_part = SentPart()
 
     async def run(self) -> None:
-        """Return once the plan is settled. Raises: Requeue, or a `RaftqError` that is not retriable."""
+        """Return once the plan is settled. Raises: LeaveToOthers, WorkerFull, or a lasting `RaftqError`."""
         try:
             await self._run_through_outages()
-        except (Requeue, RaftqError):
+        except (LeaveToOthers, WorkerFull, RaftqError):
             with suppress(RaftqError):
                 await self._journal.flush()
             raise
@@ -242,7 +225,7 @@ class FlowRunner:
             await self._wait_for_middle(unfinished, seconds, full_queues=part.full_queues)
 
     async def _send_with_retries(self, send: Callable[[], Awaitable[None]]) -> None:
-        """Retry `send` through a full queue or an outage; other errors go by rule 4. Raises: CannotSend, Requeue."""
+        """Retry `send` through a full queue or an outage; other errors go by rule 4. Raises: CannotSend."""
         journal = self._journal
         pauses = _RETRY_SECONDS.pauses()
         while True:
@@ -265,7 +248,7 @@ class FlowRunner:
             is_first = self._lease.is_first_delivery
             await journal.append(Blocked(problem=problem, is_first_delivery=is_first))
         assert journal.state.blocked_since is not None
-        raise left_to_others(self._lease, problem, now(self._client) - journal.state.blocked_since)
+        raise LeaveToOthers(problem, now(self._client) - journal.state.blocked_since)
 
     async def _check_step(self, step: int) -> None:
         """Record the successes so far, and wait for more. Raises: _FlowFailed once only failures are left."""
