@@ -16,6 +16,7 @@ it returns. The rules that users rely on are in the guide to workers. They follo
 5. A suspect that must run alone waits for the other handlers, and nothing else starts until it ends.
    That holds only while no handler has run for `ISOLATION_SECONDS`, or a long job would idle the other slots.
    Where handlers have processes of their own, the pool isolates it instead, once it `admits` it.
+6. Suspects that wait for a long one, and leave no room to fetch other messages, are requeued with a delay.
 """
 
 from collections import Counter, defaultdict
@@ -43,6 +44,9 @@ _OFFERS_MAX: Final = 2
 
 _SUSPECT_DELIVERIES_MAX: Final = 4
 """Likewise for a suspect that waits for a process. Many requeues would erase the crash from its history."""
+
+_SUSPECT_DELAY_MAX_US: Final = 300 * SECOND_US
+"""The longest delay by rule 6."""
 
 _OVERDUE_TICKS: Final = 5
 _OVERDUE_DOUBLINGS_MAX: Final = 4
@@ -306,6 +310,8 @@ class MessageScheduler:
         """
         if self._overdue:
             yield from self._behind_overdue(feed)
+        if feed.blocker is FeedBlocker.SUSPECTS and not feed.can_look_past():
+            yield from self._behind_long_suspect(feed)
         is_exempt = feed.buffer.is_verifying or not (feed.is_automatic or feed.pace)
         yield feed.tick([] if is_exempt else list(self._movable(feed))), 0
 
@@ -331,6 +337,19 @@ class MessageScheduler:
             is_jammed = bool(feed.blocker) and not (feed.skipped.count or feed.can_look_past())
             if is_jammed or not feed.ticks % ticks:
                 yield feed.buffer.remove(set(behind).__contains__), is_jammed * ticks * TICK_US
+
+    def _behind_long_suspect(self, feed: ConsumerFeed[Any]) -> Iterator[tuple[list[Any], int]]:
+        """Yield the messages to requeue by rule 6.
+
+        Their delay is as long as that suspect has run, because many requeues would erase the crash from their history.
+        """
+        now = self._now()
+        ages_us = (now - it.since for each, it in self._running.items() if each.source.suspicion)
+        age_us = max(ages_us, default=0)
+        if age_us >= self.isolation_us and not feed.buffer.is_verifying:
+            keys: set[object] = set()
+            refused = {each for each in feed.buffer.copy() if self._is_refused(feed, each, keys)}
+            yield feed.buffer.remove(refused.__contains__), min(age_us, _SUSPECT_DELAY_MAX_US)
 
     def _movable(self, feed: ConsumerFeed[Any]) -> Iterator[BaseMessage]:
         """Yield the buffered messages that may be requeued: all except those that wait for their key.
