@@ -265,4 +265,8 @@ def call_id_at(call: Call, place: tuple[str, int, int], timestamp: float) -> str
 
     A schedule's messages share one body without an id. The derived id is the same for each attempt.
     """
-    return call.id or hashlib.sha256(repr((*place, timestamp)).encode()).hexdigest()[:32]
+    return call.id or id_from_position(place, timestamp)
+
+
+def id_from_position(place: tuple[str, int, int], timestamp: float) -> str:
+    return hashlib.sha256(repr((*place, timestamp)).encode()).hexdigest()[:32]

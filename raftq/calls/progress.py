@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raftq.calls.format import call_id_at
+from raftq.calls.format import call_id_at, id_from_position
 from raftq.calls.job_logs import ApplicationInfo, JobLog, JobRecord, JobRef, call_digest
 from raftq.calls.log_names import PROGRESS_LOG
 from raftq.calls.reading import call_in
@@ -100,9 +100,13 @@ async def progress_owner(log: ProgressLog, job: JobRef, first: JobRef | None) ->
     """Return the job under which this one's progress is stored. Raises: RaftqError.
 
     A copy has a record of its own if an older worker has run it, or if another job has taken the first one's
-    position, as after a restore.
+    position, as after a restore. Anyone can work out the id of a schedule's call, so only a copy in the
+    same queue shares its record.
     """
     if first is None or first == job or await log.record_of(job) is not None:
+        return job
+    is_scheduled = first.call == call_digest(id_from_position(first.place, first.sent_at))
+    if is_scheduled and first.place.queue != job.place.queue:
         return job
     stored, _ = await log.read(first.place)
     return first if stored is None or stored.job == first else job

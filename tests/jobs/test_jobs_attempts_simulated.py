@@ -1,6 +1,7 @@
 """Attempts in the simulator: those that are superseded or were interrupted, their slots, and their progress."""
 
 import asyncio
+import json
 from collections import defaultdict
 from contextlib import suppress
 
@@ -15,6 +16,7 @@ from raftq.calls.situation import read_activity
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.scheduler import ISOLATION_SECONDS
 from raftq.jobs import JobFailed, Jobs, Superseded, current
+from raftq.jobs.core.log_tail import ForwardedJobs
 from raftq.reserved_names import FIRST_JOB_HEADER
 from raftq.sim.environment.hardware import Hardware
 
@@ -228,6 +230,92 @@ def test_a_header_gives_no_access_to_the_progress_of_another_call(service):
     assert service.workers["a"].stats.succeeded == 5
 
 
+def test_a_header_lets_no_copy_replace_the_progress_of_another_job(service):
+    async def body(name):
+        for done in range(1, 8) if name == "forger" else [100]:
+            await asyncio.sleep(1 if name == "forger" else 4)
+            current().report(done)
+
+    service.declare(body)
+    victim = service.enqueue("victim")
+    message = service.seen(victim.id).held.message
+    forged = message.body.replace(b"victim", b"forger").replace(victim.id[-32:].encode(), b"0" * 32)
+    claim = f'[["default", {message.partition}, {message.offset}], {message.timestamp}]'
+    service.run(service.client.send("default", forged, headers={FIRST_JOB_HEADER: claim}))
+    service.start(concurrency=2)
+    service.world.until(lambda: service.workers["a"].stats.succeeded == 2, 60)
+    service.world.run(2)
+    assert service.run(victim.aprogress()).done == 100
+
+
+def test_a_header_gives_no_access_to_the_progress_of_a_schedule_in_another_queue(service):
+    found = []
+
+    async def body(name):
+        found.append(await current().aprogress())
+        current().report(1, cursor=name)
+
+    service.declare(body)
+    sent_at = service.seen(service.enqueue("tick").id).held.message.timestamp
+    tick = b'{"task": "work", "args": ["tick"], "kwargs": {}}'
+    receipt = service.run(service.client.send("default", tick, timestamp=sent_at))
+    service.start()
+    service.wait_for_starts("tick", 2)
+    service.world.run(2)
+    claim = json.dumps([["default", receipt.partition, receipt.offset], sent_at])
+    for starts, queue in enumerate(["mourning", "default"], 3):
+        service.run(service.client.send(queue, tick, headers={FIRST_JOB_HEADER: claim}))
+        service.wait_for_starts("tick", starts)
+        service.world.run(2)
+    assert [each is not None for each in found] == [False, False, False, True]
+
+
+def test_the_progress_of_a_returned_job_is_renewed_while_it_waits(service):
+    async def body(name):
+        current().report(1)
+        raise KeyError(name)
+
+    service.declare(body, {"dead_letter_queue": "dead"}, reject_on=KeyError)
+    service.run(service.client.create_queue("dead"))
+    options = {"index_keys": True, "keep_last": 1, "forget_keys": True, "retain_seconds": 8}
+    service.run(service.client.create_queue("raftq-progress", **options))
+    job = service.enqueue("export")
+    service.start()
+    service.wait_for_starts("export", 1)
+    service.run(service.client.update_queue("default", paused=True))
+    service.retry(job)
+    [before] = service.run(service.client.queue_stats("raftq-progress"))
+    service.world.run(16)
+    [after] = service.run(service.client.queue_stats("raftq-progress"))
+    assert after.published - before.published >= 3
+
+
+def test_renewal_seldom_reads_a_dead_letter_queue(service, monkeypatch):
+    scans = []
+    scan = ForwardedJobs._scan
+
+    async def counted(self, queue, *arguments):
+        scans.append(queue)
+        return await scan(self, queue, *arguments)
+
+    async def body(name):
+        current().report(1)
+        raise KeyError(name)
+
+    monkeypatch.setattr(ForwardedJobs, "_scan", counted)
+    monkeypatch.setattr("raftq.jobs.core.log_tail._RENEWAL_SECONDS_MAX", 0.2)
+    service.declare(body, {"dead_letter_queue": "dead"}, reject_on=KeyError)
+    service.run(service.client.create_queue("dead"))
+    options = {"index_keys": True, "keep_last": 1, "forget_keys": True, "retain_seconds": 16}
+    service.run(service.client.create_queue("raftq-progress", **options))
+    service.start()
+    for _ in range(32):
+        service.enqueue("export")
+        service.world.run(0.5)
+        service.run(service.client.purge_queue("dead"))
+    assert 1 <= scans.count("dead") <= 6
+
+
 def test_the_progress_of_a_job_in_a_dead_letter_queue_outlasts_the_retention(service):
     async def body(name):
         progress = await current().aprogress()
@@ -279,6 +367,28 @@ def test_twice_interrupted_jobs_hold_the_other_slots_only_for_a_time(service, na
     assert len(service.starts["quick"]) == 5
     assert min(service.starts["quick"]) >= began + ISOLATION_SECONDS - 0.1
     assert [len(service.starts[name]) for name in names] == [3] * len(names)
+
+
+@pytest.mark.parametrize("prefetch", [0, 2])
+def test_suspects_behind_a_long_last_attempt_leave_the_slots_to_new_jobs(service, prefetch):
+    async def body(name):
+        await asyncio.sleep(0.1 if name == "quick" else 500)
+
+    names = "stuvwxyz"
+    service.declare(body, delivery_limit=2)
+    for name in names:
+        service.enqueue(name)
+    service.start(concurrency=8)
+    for count, options in enumerate(
+        [{"concurrency": 8}, {"concurrency": 2, "prefetch": prefetch}], 1
+    ):
+        for name in names:
+            service.wait_for_starts(name, count)
+        service.restart(**options)
+    service.wait_for_starts(names[0], 3)
+    service.enqueue("quick")
+    service.wait_for_starts("quick", 1, ISOLATION_SECONDS + 5)
+    assert sum(len(service.starts[name]) == 3 for name in names) == 1
 
 
 def test_a_poison_job_does_not_take_a_long_one_with_it(service):

@@ -10,10 +10,10 @@ from collections.abc import AsyncGenerator, Container
 from contextlib import aclosing, suppress
 from typing import Any, Final, Generic
 
-from raftq.calls.job_logs import JobLog, JobRecord, JobRef, Record, runnable_job
+from raftq.calls.job_logs import JobLog, JobRecord, Record, runnable_job
 from raftq.calls.progress import first_job
 from raftq.client.client import BaseClient
-from raftq.client.message_walk import MessageWalker
+from raftq.client.message_walk import Choice, MessageWalker
 from raftq.client.options import Start
 from raftq.client.ports import SECOND_US
 from raftq.client.queue_lookup import may_exist
@@ -21,13 +21,13 @@ from raftq.client.results import QueueSummary
 from raftq.errors import (
     AccessDenied,
     Conflict,
-    InvalidArgument,
     OffsetOutOfRange,
     ProtocolError,
     QueueNotFound,
     RaftqError,
 )
 from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem
+from raftq.reserved_names import FIRST_JOB_HEADER
 
 _RENEWAL_SECONDS_MAX: Final = 60.0
 _PASSES_PER_RETENTION: Final = 8
@@ -77,43 +77,53 @@ class LogTail(Generic[Record]):
 
 
 class ForwardedJobs:
-    """Tells which jobs are in dead-letter queues. It reads such a queue at most once in a pass of a renewer."""
+    """Tells which jobs are in dead-letter queues, or have come back from one, during one pass of a renewer."""
 
     def __init__(self, client: BaseClient[Any]) -> None:
         self._client = client
-        self._found: dict[str, set[JobRef]] = {}
-        self._read_in_pass: set[str] = set()
-
-    def begin_pass(self) -> None:
-        self._read_in_pass.clear()
+        self._found: dict[str, set[int]] = {}
+        """By queue, the hashes of the first jobs. They take little memory, and a collision only renews a record."""
+        self.has_scanned = False
 
     async def has(self, record: JobRecord) -> bool:
-        """Return whether the record's job is there, or was at the last reading. Raises: RaftqError."""
+        """Return whether the record's job is among them. Raises: RaftqError."""
         queue = record.live_job.place.queue
-        if record.job not in self._found.get(queue, ()) and queue not in self._read_in_pass:
+        if queue not in self._found:
             self._found[queue] = await self._read(queue)
-            self._read_in_pass.add(queue)
-        is_found = record.job in self._found[queue]
-        self._found[queue].discard(record.job)  # Its next renewal needs a new reading.
-        return is_found
+        return hash(record.job) in self._found[queue]
 
-    async def _read(self, queue: str) -> set[JobRef]:
-        jobs: set[JobRef] = set()
-        with suppress(QueueNotFound, InvalidArgument):  # It may have no default subscription.
+    async def _read(self, queue: str) -> set[int]:
+        holder = None
+        with suppress(QueueNotFound):
             holder = (await self._client.get_queue(queue)).config.get("dead_letter_queue")
-            if not holder or not await is_granted(self._client, "receive", holder):
-                return jobs
-            letters = await MessageWalker.open(self._client, holder)
-            for row in (await self._client.describe_queue(holder)).partitions:
-                async for step in letters.walk(
+        if not holder:
+            return set()
+        self.has_scanned = True
+        may_receive = await is_granted(self._client, "receive", holder)
+        letters = await self._scan(holder) if may_receive else set()
+        # A copy is sent before its dead letter is removed, so this order misses none that is returning.
+        letters |= await self._scan(queue, lambda message: FIRST_JOB_HEADER in message.headers)
+        return letters
+
+    async def _scan(self, queue: str, only: Choice | None = None) -> set[int]:
+        found: set[int] = set()
+        try:
+            messages = await MessageWalker.open(self._client, queue, only=only)
+            for row in (await self._client.describe_queue(queue)).partitions:
+                async for step in messages.walk(
                     row.partition, range(row.next_offset), tried=None, keeps=lambda _: True
                 ):
-                    jobs.update(filter(None, (first_job(each.message) for each in step.found)))
-        return jobs
+                    jobs = (first_job(each.message) for each in step.found)
+                    found.update(hash(job) for job in jobs if job is not None)
+        except RaftqError as error:
+            # A queue that can never be read, as without a default subscription, must not stop all renewals.
+            if error.retriable:
+                raise
+        return found
 
 
 class RecordRenewer(Generic[Record]):
-    """Renews the old records of jobs that are still in `queues`, or among the `letters`.
+    """Renews the old records of jobs that are still in `queues`, or with `follows_letters` are `ForwardedJobs`.
 
     With `removes_ended`, it removes the others.
     """
@@ -124,12 +134,12 @@ class RecordRenewer(Generic[Record]):
         queues: Container[str],
         *,
         removes_ended: bool = False,
-        letters: ForwardedJobs | None = None,
+        follows_letters: bool = False,
     ) -> None:
         self._log = log
         self._queues = queues
         self._removes_ended = removes_ended
-        self._letters = letters
+        self._follows_letters = follows_letters
         self._tail = LogTail(log)
         self.is_log_absent = False
         """Whether the log was missing or forbidden when it was last checked."""
@@ -142,7 +152,11 @@ class RecordRenewer(Generic[Record]):
                 if found := await self._find():
                     retention = found.config.get("retain_seconds_us", 0) / SECOND_US or math.inf
                     pause = min(retention / _PASSES_PER_RETENTION, _RENEWAL_SECONDS_MAX)
-                    await self._renew_older(found, retention / 2)
+                    has_scanned = await self._renew_older(found, retention / 2)
+                    if has_scanned:  # Otherwise each worker could read a deep queue every minute.
+                        await asyncio.sleep(
+                            min(retention / _PASSES_PER_RETENTION, _REVIEW_SECONDS) - pause
+                        )
             except RaftqError as error:
                 if not error.retriable:
                     warn_of_problem(self._log.name, error)
@@ -157,24 +171,27 @@ class RecordRenewer(Generic[Record]):
         self.is_log_absent = found is None
         return found
 
-    async def _renew_older(self, found: QueueSummary, seconds: float) -> None:
+    async def _renew_older(self, found: QueueSummary, seconds: float) -> bool:
+        """Make one pass, and return whether it had to scan a queue."""
         client = self._log.client
         may_remove = self._removes_ended and await is_granted(client, "manage", found.name)
         if may_remove:
             seconds = min(seconds, _REVIEW_SECONDS)
-        if self._letters is not None:
-            self._letters.begin_pass()
+        letters = ForwardedJobs(client)
         newest = client._router.outside.clock.wall() / SECOND_US - seconds  # noqa: SLF001
         async with aclosing(self._tail.read(found, follow=False)) as records:
             async for record, written_at in records:
                 if written_at > newest:
-                    return
+                    break
                 if not record.has_ended and record.live_job.place.queue in self._queues:
-                    await self._renew(found, record, may_remove=may_remove)
+                    await self._renew(found, record, letters, may_remove=may_remove)
+        return letters.has_scanned
 
-    async def _renew(self, found: QueueSummary, record: Record, *, may_remove: bool) -> None:
+    async def _renew(
+        self, found: QueueSummary, record: Record, letters: ForwardedJobs, *, may_remove: bool
+    ) -> None:
         is_runnable = await runnable_job(self._log.client, record.live_job) is not None
-        if not is_runnable and not (self._letters and await self._letters.has(record)):
+        if not is_runnable and not (self._follows_letters and await letters.has(record)):
             if may_remove:
                 await self._log.remove(record)
             return

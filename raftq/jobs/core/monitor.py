@@ -16,7 +16,7 @@ from raftq.client.message import BaseMessage
 from raftq.errors import RaftqError
 from raftq.failures import without_given_up
 from raftq.jobs.core.abort_watch import AbortWatch
-from raftq.jobs.core.log_tail import ForwardedJobs, RecordRenewer
+from raftq.jobs.core.log_tail import RecordRenewer
 from raftq.jobs.core.progress_store import AttemptProgress, CheckedProgressLog
 from raftq.jobs.core.settings import Settings
 from raftq.task_groups import together
@@ -42,7 +42,7 @@ class ApplicationMonitor:
         # A renewer rewrites the records of unfinished jobs before retention deletes them.
         self._abort_renewal = RecordRenewer(aborts, queues, removes_ended=True)
         self._progress = CheckedProgressLog(progress)  # It checks permissions and encryption.
-        self._progress_renewal = RecordRenewer(progress, queues, letters=ForwardedJobs(client))
+        self._progress_renewal = RecordRenewer(progress, queues, follows_letters=True)
         self.wait_until_ready = self._aborts.wait_until_ready
         self.is_aborted = self._aborts.is_aborted
         self.look_up = self._aborts.look_up

@@ -10,6 +10,7 @@ Rules:
 3. Nothing of a job in an encrypted queue is written to a log that is not encrypted.
 4. A job runs even if its worker may not use the log. But an outage never passes for "no progress",
    which would start a long job over.
+5. A copy never replaces another job's record at the position that it names, because any sender can name one.
 """
 
 import asyncio
@@ -108,20 +109,9 @@ class AttemptProgress:
         return self._previous
 
     async def write(self, report: Report, *, has_ended: bool) -> None:
-        done, of, cursor = report
         async with self._lock:
             try:
-                owner = await self._find_owner()
-                record = ProgressRecord(
-                    job=owner,
-                    copy=None if owner == self._job else self._job,
-                    has_ended=has_ended,
-                    attempt=self._attempt,
-                    done=done,
-                    of=of,
-                    cursor=cursor,
-                )
-                await self._write(record)
+                await self._write(report, has_ended=has_ended)
             except RaftqError as error:
                 self._warn_or_raise(error)
 
@@ -136,18 +126,37 @@ class AttemptProgress:
             self._owner = await self._log.owner_of(self._job, self._first)
         return self._owner or self._job
 
-    async def _write(self, record: ProgressRecord) -> None:
+    async def _write(self, report: Report, *, has_ended: bool) -> None:
+        done, of, cursor = report
         while not self._is_superseded:
+            owner = await self._find_owner()
+            record = ProgressRecord(
+                job=owner,
+                copy=None if owner == self._job else self._job,
+                has_ended=has_ended,
+                attempt=self._attempt,
+                done=done,
+                of=of,
+                cursor=cursor,
+            )
             try:
                 self._version = await self._log.write(record, self._version)
             except Conflict:
-                stored, version = await self._read()
-                is_own = stored is not None and stored.attempt == self._attempt
-                self._is_superseded = not is_own and not await self._is_held()
-                self._version = version
+                await self._resolve_conflict(owner)
             else:
                 self._knows_previous = True
                 return
+
+    async def _resolve_conflict(self, owner: JobRef) -> None:
+        stored, version = await self._read()
+        is_other_job = stored is not None and stored.job != owner
+        if is_other_job and owner != self._job:  # Rule 5.
+            self._owner = self._job
+            self._version = None
+            return
+        is_own = stored is not None and stored.attempt == self._attempt
+        self._is_superseded = not is_own and not await self._is_held()
+        self._version = version
 
     async def _read(self) -> tuple[ProgressRecord | None, int | None]:
         owner = await self._find_owner()
