@@ -148,19 +148,17 @@ class RecordRenewer(Generic[Record]):
         """Make the first pass at once, because a worker with `burst` may never live to see a second."""
         pause = _RENEWAL_SECONDS_MAX
         while True:
+            has_scanned = False
             try:
                 if found := await self._find():
                     retention = found.config.get("retain_seconds_us", 0) / SECOND_US or math.inf
                     pause = min(retention / _PASSES_PER_RETENTION, _RENEWAL_SECONDS_MAX)
                     has_scanned = await self._renew_older(found, retention / 2)
-                    if has_scanned:  # Otherwise each worker could read a deep queue every minute.
-                        await asyncio.sleep(
-                            min(retention / _PASSES_PER_RETENTION, _REVIEW_SECONDS) - pause
-                        )
             except RaftqError as error:
                 if not error.retriable:
                     warn_of_problem(self._log.name, error)
-            await asyncio.sleep(pause)
+            # Otherwise each worker could read a deep queue every minute.
+            await asyncio.sleep(retention / _PASSES_PER_RETENTION if has_scanned else pause)
 
     async def _find(self) -> QueueSummary | None:
         client, name = self._log.client, self._log.name
