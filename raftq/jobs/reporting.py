@@ -51,10 +51,12 @@ class ProgressReporter:
         self, done: float, of: float | None, cursor: Any, message: BaseMessage | None = None
     ) -> None:
         total = None if of is None else _amount(of, "of")
-        self._control.post((_amount(done, "done"), total, _checked_cursor(cursor)))
-        self._control.raise_if_aborted()
-        if message is not None:
+        report = _amount(done, "done"), total, _checked_cursor(cursor)
+        # Before the post: until its successor has reported, nothing else would keep it from being stored.
+        if message is not None and not self._control.is_aborted:
             self._control.raise_if_lost(message)
+        self._control.post(report)
+        self._control.raise_if_aborted()
 
     def previous(self) -> Progress | None:
         if not self._is_known and (listener := self._control.listener) is not None:

@@ -132,6 +132,29 @@ def test_a_superseded_attempt_stops_at_its_report_and_decides_nothing(service, r
     assert not service.starts["on_failure"]
 
 
+def test_a_report_that_raises_superseded_is_not_stored(service):
+    async def body(_):
+        if current().message.delivery_count > 1:
+            await asyncio.sleep(3)
+            return
+        try:
+            async for _ in copy_rows(150):
+                pass
+        except Superseded:
+            current().report(999)
+
+    service.declare(body)
+    job = service.enqueue("export")
+    service.start()
+    service.wait_for_starts("export", 1)
+    service.world.run(1)
+    service.machines["a"].pause()
+    service.world.run(5)
+    service.machines["a"].resume()
+    service.run(job.aresult(60))
+    assert service.run(job.aprogress()).done < 150
+
+
 def test_an_outage_longer_than_the_visibility_timeout_stops_no_attempt_by_itself(service):
     stopped = []
 
