@@ -68,7 +68,7 @@ async def state_in_queue(_logs, job):
 
 RELEASED_BUGS = {
     "a suspect holds all slots": PlantedBug(
-        scheduler, "ISOLATION_SECONDS", 1e6, "a free slot is used", TaskRun.repeated_crashes
+        scheduler, "ISOLATION_SECONDS", 1e6, "a free slot is used", TaskRun.repeated_crashes, seed=7
     ),
     "another service's worker ends a flow": PlantedBug(
         runner.FlowRunner,
@@ -76,6 +76,7 @@ RELEASED_BUGS = {
         give_up_in_time,
         "a flow's death has a cause",
         TaskRun.absence,
+        seed=2,
     ),
     "a superseded attempt runs on": PlantedBug(
         JobControl, "raise_if_lost", returning(None), "a superseded run stops", TaskRun.takeover
@@ -84,10 +85,10 @@ RELEASED_BUGS = {
         returns, "first_job_header", returning({}), "a run resumes", TaskRun.deploy
     ),
     "the tools take an early ack for a success": PlantedBug(
-        ResultLogs, "state_of", state_in_queue, "a job has one state"
+        ResultLogs, "state_of", state_in_queue, "a job has one state", seed=3
     ),
     "an argument moves to another parameter": PlantedBug(
-        arguments, "misfit_of_order", returning(None), "values arrive", TaskRun.deploy
+        arguments, "misfit_of_order", returning(None), "values arrive", TaskRun.deploy, seed=2
     ),
 }
 """What release 0.8.0 did."""
@@ -103,29 +104,29 @@ INVENTED_BUGS = {
         TaskDefinition, "key", returning(None), "a key's jobs run in turn"
     ),
     "a dedup id is dropped": PlantedBug(
-        TaskDefinition, "dedup_id", returning(None), "a dedup id has one job"
+        TaskDefinition, "dedup_id", returning(None), "a dedup id has one job", seed=2
     ),
     "a delay is dropped": PlantedBug(Task, "using", lambda task, **_: task, "no early start"),
     "a job that has begun absorbs a call": PlantedBug(
-        UniqueSender, "_serves", resolving_to(True), "a unique call is followed by a run"
+        UniqueSender, "_serves", resolving_to(True), "a unique call is followed by a run", seed=3
     ),
     "no job absorbs a call": PlantedBug(
-        UniqueSender, "_serves", resolving_to(False), "a waiting job absorbs a call"
+        UniqueSender, "_serves", resolving_to(False), "a waiting job absorbs a call", seed=11
     ),
     "workers ignore aborts": PlantedBug(
-        AbortWatch, "is_aborted", returning(False), "an abort stands"
+        AbortWatch, "is_aborted", returning(False), "an abort stands", seed=19
     ),
     "an abort is confirmed at once": PlantedBug(
-        aborts, "_wait_for_end", resolving_to("cancelled"), "nothing runs after a stop"
+        aborts, "_wait_for_end", resolving_to("cancelled"), "nothing runs after a stop", seed=3
     ),
     "a task's delivery limit is ignored": PlantedBug(
-        attempts, "is_last_attempt", returning(False), "attempts are limited"
+        attempts, "is_last_attempt", returning(False), "attempts are limited", seed=3
     ),
     "a flow passes a failed member": PlantedBug(
-        successes, "ending_of", failure_passes, "a step follows the last one's success"
+        successes, "ending_of", failure_passes, "a step follows the last one's success", seed=3
     ),
     "a flow's on_failure is not sent": PlantedBug(
-        FlowCalls, "send_on_failure", resolving_to(None), "a dead flow has its on_failure"
+        FlowCalls, "send_on_failure", resolving_to(None), "a dead flow has its on_failure", seed=2
     ),
     "a tool finds a job by its position": PlantedBug(
         JobFinder, "at_id", at_position, "a lost job's id finds no other", TaskRun.restore

@@ -20,7 +20,7 @@ BUGS = RELEASED_BUGS | INVENTED_BUGS
 BUGS_IN_CI = (
     "an argument moves to another parameter",
     "a superseded attempt runs on",
-    "a job is acknowledged without its result",
+    "on_failure is not sent",
     "a key is dropped",
     "a tool finds a job by its position",
 )
@@ -30,7 +30,7 @@ FURTHER_SEEDS = 100
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.parametrize("seed", [1, 12, 15])
+@pytest.mark.parametrize("seed", [1, 3, 12])
 def test_a_seed_is_clean(seed):
     result = run_tasks(seed)
     assert result.violations == ()
