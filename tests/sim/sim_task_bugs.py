@@ -117,16 +117,16 @@ INVENTED_BUGS = {
         AbortWatch, "is_aborted", returning(False), "an abort stands", seed=19
     ),
     "an abort is confirmed at once": PlantedBug(
-        aborts, "_wait_for_end", resolving_to("cancelled"), "nothing runs after a stop", seed=3
+        aborts, "_wait_for_end", resolving_to("cancelled"), "nothing runs after a stop", seed=6
     ),
     "a task's delivery limit is ignored": PlantedBug(
-        attempts, "is_last_attempt", returning(False), "attempts are limited", seed=3
+        attempts, "is_last_attempt", returning(False), "attempts are limited", seed=1
     ),
     "a flow passes a failed member": PlantedBug(
-        successes, "ending_of", failure_passes, "a step follows the last one's success", seed=3
+        successes, "ending_of", failure_passes, "a step follows the last one's success", seed=6
     ),
     "a flow's on_failure is not sent": PlantedBug(
-        FlowCalls, "send_on_failure", resolving_to(None), "a dead flow has its on_failure", seed=2
+        FlowCalls, "send_on_failure", resolving_to(None), "a dead flow has its on_failure", seed=6
     ),
     "a tool finds a job by its position": PlantedBug(
         JobFinder, "at_id", at_position, "a lost job's id finds no other", TaskRun.restore
