@@ -29,7 +29,8 @@ from raftq.task_groups import at_most
 
 _FIRST_STEP_MESSAGES: Final = 100
 _STEP_MESSAGES_MAX: Final = 2_000
-_READS_AT_ONCE: Final = 8
+_READS_AT_ONCE: Final = 128
+"""Concurrent reads share requests, so the round trips of a long list fall with this."""
 _STEP_BYTES_MAX: Final = 2 * PAGE_BYTES
 _SHARED_BATCH_BYTES_MAX: Final = 64 * KIB
 """A message may keep a batch of this size during a step, because detaching each is slow."""

@@ -97,6 +97,14 @@ def _django_no_retry(case):
     return is_ended and (case.old[0], case.new[0]) == ("READY", "FAILED")
 
 
+def _django_merged_ack(case):
+    reported = "FAILED" if case.last.status == "READY" else case.last.status
+    is_by_record = case.status.state in {"acked", "unknown", "in_flight"}
+    has_earlier_success = any(each.status == "SUCCESSFUL" for each in case.own)
+    has_lost_value = has_earlier_success and case.new[:2] == (case.old[0], None)
+    return case.is_acked_early and (case.new[0] == reported if is_by_record else has_lost_value)
+
+
 CORRECTIONS = [
     Correction(
         "A job that has failed after an early ack is dead, with its own error and reason.",
@@ -138,6 +146,11 @@ CORRECTIONS = [
         {"django"},
         _django_no_retry,
     ),
+    Correction(
+        "Django follows a last attempt that is acknowledged early, whatever else was stored and when.",
+        {"django"},
+        _django_merged_ack,
+    ),
 ]
 
 
@@ -172,7 +185,7 @@ def test_each_difference_from_the_release_is_a_listed_correction(released, reade
 
 
 def test_a_job_its_flow_and_the_tools_agree():
-    # Without a message or a record of its own, nothing is found by a job's id, also by `Jobs.get`.
+    # Without a message or a record of its own, an id finds nothing, also in `Jobs.get`: it may be a wrong one.
     cases = [
         (status, records)
         for status, records in job_cases()
@@ -201,20 +214,8 @@ def test_a_job_its_flow_and_the_tools_agree():
     }
 
 
-def is_merged_whole(records):
-    """Return whether Django's one merged record still has the early ack of a task's last attempt.
-
-    The merge keeps a success over any later attempt, and an end over a start that is written after it.
-    """
-    case = Difference((), records, (), ())
-    others = [each for each in records if each != case.last]
-    has_earlier_success = any(each.status == "SUCCESSFUL" for each in others)
-    has_late_start = records[-1] in others and records[-1].is_acked_early
-    return not (case.is_acked_early and (has_earlier_success or has_late_start))
-
-
 def test_django_and_the_tools_agree():
-    cases = [case for case in django_cases() if is_merged_whole(case[1])]
+    cases = django_cases()
     pairs = zip(answers(NOW.tool, cases), answers(NOW.django, cases), strict=True)
     assert {(tool[0], django[0]) for tool, django in pairs} == {
         *((state, "READY") for state in ("scheduled", "ready", "retrying")),

@@ -1,7 +1,7 @@
 """The stored form of a Django `TaskResult`, and the merging of the records that several processes write.
 
-Records can arrive in any order, and that of the later delivery wins. A success is the exception: it replaces
-any other state, and yields only to a later success.
+Records can arrive in any order, and that of the later delivery wins. A success is the exception: it yields only
+to a later success, or to a later attempt that is acknowledged early, which `raftq.calls.job_state` follows too.
 """
 
 import json
@@ -130,33 +130,46 @@ def merged(stored: TaskRecord | None, new: TaskRecord) -> TaskRecord:
     """Merge a new record into the stored one: the later state wins, and keeps the earlier errors and workers."""
     if stored is None:
         return new
-    succeeded = base.TaskResultStatus.SUCCESSFUL
-    is_further = _progress(new) > _progress(stored)
     # A dead letter that is sent again has another position, and counts its deliveries anew.
     is_sent_again = stored.position is not None and stored.position != new.position
-    if new.status == succeeded:
-        is_newer = stored.status != succeeded or is_further or is_sent_again
-    elif is_sent_again:
-        began_later = (new.last_attempted_at or 0) > (stored.last_attempted_at or 0)
-        is_newer = stored.status != succeeded and began_later
-    else:
-        is_newer = stored.status != succeeded and is_further
-    if not is_newer:
-        return stored
+    is_same_attempt = new.delivery_count == stored.delivery_count and not is_sent_again
+    if not _replaces(new, stored, is_sent_again=is_sent_again):
+        return _with_ack_of(stored, new) if is_same_attempt else stored
     known = stored.worker_ids
-    if new.delivery_count == stored.delivery_count and not is_sent_again:
+    if is_same_attempt:
         new.last_attempted_at, new.worker_ids = stored.last_attempted_at, known
-        new.is_acked_early |= stored.is_acked_early
-        if new.is_acked_early and new.status == base.TaskResultStatus.READY:
-            # The worker that reports a killed handler process does not know of that one's ack.
-            new.status = str(base.TaskResultStatus.FAILED)
-            new.finished_at = time.time()
+        new = _with_ack_of(new, stored)
     else:
         unreported = new.worker_ids[len(known) : -1]
         own = new.worker_ids[-1:]
         new.worker_ids = known + unreported + own
     new.started_at, new.errors = stored.started_at, [*stored.errors, *new.errors][-_ERRORS_MAX:]
     return new
+
+
+def _replaces(new: TaskRecord, stored: TaskRecord, *, is_sent_again: bool) -> bool:
+    is_success = new.status == base.TaskResultStatus.SUCCESSFUL
+    was_success = stored.status == base.TaskResultStatus.SUCCESSFUL
+    if is_sent_again:
+        began_later = (new.last_attempted_at or 0) > (stored.last_attempted_at or 0)
+        return is_success or (began_later and not was_success)
+    later = max(stored, new, key=_progress)
+    is_decided_by_ack = later.is_acked_early and new.delivery_count != stored.delivery_count
+    if is_success == was_success or is_decided_by_ack:
+        return later is new
+    return is_success
+
+
+def _with_ack_of(record: TaskRecord, other: TaskRecord) -> TaskRecord:
+    """Add an early ack that only another record of the same attempt knows of.
+
+    The worker that reports a killed handler process does not know of that one's ack.
+    """
+    record.is_acked_early |= other.is_acked_early
+    if record.is_acked_early and record.status == base.TaskResultStatus.READY:
+        record.status = str(base.TaskResultStatus.FAILED)
+        record.finished_at = time.time()
+    return record
 
 
 def _progress(record: TaskRecord) -> tuple[int, bool]:
