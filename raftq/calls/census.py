@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftq.calls.job_queues import lacks_worker, may_have_successes, may_hold_messages
+from raftq.calls.records import AckedJob
 from raftq.calls.scan import FOREIGN_MAX, JobScan, ScanLeg, legs_of
 from raftq.calls.seen import STATES, SeenJob
 from raftq.calls.successes import SuccessSearch
@@ -31,8 +32,6 @@ _FAILING_SECONDS: Final = 3.0
 _BACKLOG_SECONDS: Final = 1.5
 _SUCCESSES_MAX: Final = 1_000
 """The count of a task ends after this many, which leaves time to find the rare tasks."""
-_CHECKED_MAX: Final = 200
-"""The records of this many acknowledged jobs are read, over all queues. The others count as successes."""
 _FINISHED_FOREIGN_MAX: Final = 500
 """A queue's search for successes ends after this many messages if none is a job.
 
@@ -123,10 +122,12 @@ class JobCensus:
         in_use = sorted(filter(may_hold_messages, queues), key=_trouble, reverse=True)
         self.coverage = {stats.name: QueueCoverage(stats) for stats in in_use}
         self.successes = {
-            stats.name: SuccessSearch(scan, stats.name, checked_max=_CHECKED_MAX // len(queues))
+            stats.name: SuccessSearch(scan, stats.name, reads_records=False)
             for stats in sorted(queues, key=_search_order)
             if may_have_successes(stats)
         }
+        self.unconfirmed: dict[AckedJob, TaskCount] = {}
+        """The acknowledged jobs that count as successes although their records have not been read."""
         self._scan = scan
         self._request_slots = asyncio.Semaphore(_REQUESTS_MAX)
         self._walks = asyncio.Semaphore(_WALKS_MAX)
@@ -143,12 +144,30 @@ class JobCensus:
         await _within(_BACKLOG_SECONDS, backlogs)
 
     async def count_successes(self, messages_max: int, seconds: float) -> None:
-        """Add the successes among about this many of each queue's newest finished messages."""
+        """Add the successes among about this many of each queue's newest finished messages.
+
+        Finding the acknowledged jobs and reading their records take at most `seconds` each.
+        """
         with_jobs = {queue for queue, _ in self.tasks}
         searches = sorted(self.successes.values(), key=lambda each: each.queue not in with_jobs)
         await _within(
             seconds, [self._count_finished(each, messages_max) for each in searches[:_QUEUES_MAX]]
         )
+        await _within(seconds, [self._confirm_successes()])
+
+    async def _confirm_successes(self) -> None:
+        """Correct the counts by the jobs' records. Rare tasks come first, because one error changes them most."""
+        jobs = sorted(self.unconfirmed, key=lambda job: self.unconfirmed[job].states["succeeded"])
+        with suppress(RaftqError):
+            async for job, state in self._scan.results.states_of(jobs):
+                if state != "succeeded":
+                    self._uncount(self.unconfirmed[job])
+                del self.unconfirmed[job]
+
+    def _uncount(self, count: TaskCount) -> None:
+        count.states["succeeded"] -= 1
+        if not count.states.total():
+            del self.tasks[count.queue, count.task]
 
     async def _count_finished(self, search: SuccessSearch, messages_max: int) -> None:
         with suppress(RaftqError):
@@ -161,7 +180,8 @@ class JobCensus:
                     if jobs is None:
                         return
                     while jobs:  # Free the messages before waiting to send the next request.
-                        count = self._add(jobs.pop())
+                        acked = AckedJob.of(jobs[-1])
+                        count = self.unconfirmed[acked] = self._add(jobs.pop())
                         if count.states["succeeded"] > _SUCCESSES_MAX and not search.is_complete:
                             search.unwanted_tasks.add(count.task)
                             count.may_have_more_successes = True

@@ -4,9 +4,9 @@
 are read.
 """
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -18,12 +18,15 @@ from raftq.calls.log_names import RESULTS_LOG
 from raftq.calls.ownership import QueuesByName, belongs_to, by_name, owner_of
 from raftq.calls.seen import MessageLocation, SeenJob
 from raftq.client.client import BaseClient
-from raftq.client.results import QueueSummary
+from raftq.client.results import MessageStatus, QueueSummary
 from raftq.errors import InvalidArgument, JobNotFound, QueueNotFound, RaftqError
 from raftq.security.permissions import User
+from raftq.task_groups import together
 
 _RECORDS_MAX: Final = 20
 """The newest that are read of a job. Each attempt writes one or two, and the last ones count."""
+_JOBS_AT_ONCE: Final = 64
+"""Concurrent reads share requests, but each may hold a large result."""
 _DJANGO_STATES: Final = {"SUCCESSFUL": "succeeded", "FAILED": "dead", "RUNNING": "running"}
 
 
@@ -144,6 +147,20 @@ def state_at(
     return job_state(status, own, copies)
 
 
+class AckedJob(NamedTuple):
+    """What finds the records of an acknowledged job, without its message."""
+
+    place: MessageLocation
+    token: str
+    call_id: str
+    stored_call_id: str | None
+    """The id in the message's body. A tick has none."""
+
+    @staticmethod
+    def of(job: SeenJob) -> "AckedJob":
+        return AckedJob(job.place, job.id.token, job.call_id, job.call.id)
+
+
 class ResultLogs:
     """Reads jobs' records for one command or page. Its methods raise `RaftqError` if no queue can be listed.
 
@@ -208,3 +225,20 @@ class ResultLogs:
         """Return a job's state, and the reason why it may lack a record."""
         records, problem = await self.read(job.place.queue, job.id.token, job.call_id)
         return state_at(job.place, job.detail, records, job.call.id), problem
+
+    async def states_of(self, jobs: Sequence[AckedJob]) -> AsyncIterator[tuple[AckedJob, str]]:
+        """Yield each job with the name of its state. A job whose log the user may not read has succeeded."""
+        queues = dict.fromkeys(job.place.queue for job in jobs)
+        readable = {queue for queue in queues if await self.may_read(queue)}
+
+        async def read_state(job: AckedJob) -> tuple[AckedJob, str]:
+            records: list[ResultRecord] = []
+            if job.place.queue in readable:
+                records, _ = await self.read(job.place.queue, job.token, job.call_id)
+            return job, state_at(
+                job.place, MessageStatus("acked"), records, job.stored_call_id
+            ).name
+
+        for start in range(0, len(jobs), _JOBS_AT_ONCE):
+            for each in await together(map(read_state, jobs[start : start + _JOBS_AT_ONCE])):
+                yield each

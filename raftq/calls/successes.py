@@ -8,7 +8,6 @@ Rules:
 """
 
 import math
-import sys
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
@@ -18,6 +17,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from raftq.calls.decoding import decoded_bytes
 from raftq.calls.reading import call_in, job_name
+from raftq.calls.records import AckedJob
 from raftq.calls.scan import JobScan
 from raftq.calls.seen import MessageLocation, SeenJob
 from raftq.client.browse import PAGE_BYTES
@@ -25,12 +25,9 @@ from raftq.client.message import detach
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.client.ports import SECOND_US
 from raftq.limits import KIB
-from raftq.task_groups import at_most
 
 _FIRST_STEP_MESSAGES: Final = 100
 _STEP_MESSAGES_MAX: Final = 2_000
-_READS_AT_ONCE: Final = 128
-"""Concurrent reads share requests, so the round trips of a long list fall with this."""
 _STEP_BYTES_MAX: Final = 2 * PAGE_BYTES
 _SHARED_BATCH_BYTES_MAX: Final = 64 * KIB
 """A message may keep a batch of this size during a step, because detaching each is slow."""
@@ -66,7 +63,7 @@ class SuccessSearch:
     """Searches one queue for successes. It stays valid if it is cancelled, and its methods raise `RaftqError`.
 
     `ends` continues an earlier search: by partition, it has the offset below which to look.
-    The records of the newest `checked_max` acknowledged jobs are read, which costs requests for each.
+    With `reads_records` off, it yields every acknowledged job, and leaves their records to the caller.
     """
 
     def __init__(
@@ -76,7 +73,7 @@ class SuccessSearch:
         task: str | None = None,
         ends: Mapping[int, int] | None = None,
         *,
-        checked_max: int = sys.maxsize,
+        reads_records: bool = True,
     ) -> None:
         self.queue = queue
         self.examined = 0
@@ -89,7 +86,7 @@ class SuccessSearch:
         self.ends = dict(ends or {})
         self._scan = scan
         self._task = task
-        self._checks_left = checked_max
+        self._reads_records = reads_records
         self._unread: list[_UnreadOffsets] | None = None
 
     @property
@@ -170,19 +167,12 @@ class SuccessSearch:
 
     async def _confirmed(self, acknowledged: list[SeenJob]) -> list[SeenJob]:
         """Leave out the jobs whose records show that they were acknowledged without a success."""
-        results = self._scan.results
-        checked = acknowledged[::-1][: self._checks_left]
-        if not checked or not await results.may_read(self.queue):
+        if not self._reads_records:
             return acknowledged
-        self._checks_left -= len(checked)
         others = set()
-
-        async def check(job: SeenJob) -> None:
-            state, _ = await results.state_of(job)
-            if state.name != "succeeded":
+        async for job, state in self._scan.results.states_of(list(map(AckedJob.of, acknowledged))):
+            if state != "succeeded":
                 others.add(job.place)
-
-        await at_most(_READS_AT_ONCE, map(check, checked))
         return [job for job in acknowledged if job.place not in others]
 
     def _is_wanted(self, held: WalkedMessage) -> bool:

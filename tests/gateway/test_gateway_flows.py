@@ -436,3 +436,6 @@ def test_the_front_page_lists_raftqs_own_queues_only_on_request_or_in_trouble(al
     with album.working():
         wait_for_death(album.start())
     until(lambda: listed() == {"default", "raftq-flows"})
+    album.site.admin.create_queue(f"{album.prefix}my-raftq-results")
+    album.site.admin.send(f"{album.prefix}my-raftq-results", b"work", delay=3600)
+    until(lambda: "my-raftq-results" in listed())

@@ -436,6 +436,23 @@ def test_a_job_that_fails_after_an_early_ack_is_dead_in_every_view(shop):
     assert ("divide(2)" in listed, "divide(0)" in listed) == (True, False)
 
 
+def test_the_counts_leave_out_an_old_failure_after_an_early_ack(shop, monkeypatch):
+    monkeypatch.setattr("raftq.gateway.ui.jobs._FINISHED_SECONDS", 60)
+    jobs = shop.jobs(middleware=[at_most_once])
+    divide = jobs.task(name="divide", keep_result=True)(lambda by: 6 // by)
+    for by in range(202):
+        divide.enqueue(by)
+    jobs.worker(burst=True).run()
+    assert "Succeeded 201 " in shop.overview()
+    assert "acks alone" not in shop.overview()
+
+    async def fail(*_):
+        raise raftq.Timeout("the queues cannot be listed")
+
+    monkeypatch.setattr("raftq.calls.records.ResultLogs.may_read", fail)
+    assert "Counted as succeeded by their acks alone: 202 jobs" in shop.overview()
+
+
 def test_a_sender_without_a_grant_on_the_results_still_gets_a_status(shop):
     jobs = shop.jobs()
     jobs.task(name="add", keep_result=True)(lambda: 3).enqueue()

@@ -112,6 +112,7 @@ async def overview(visit: Visit, params: Params) -> Context:
         ],
         "is_live": examined <= _LIVE_MESSAGES_MAX and not looks_further,
         "refresh_seconds": "" if is_quick else _SLOW_REFRESH_SECONDS,
+        "unconfirmed_count": len(census.unconfirmed),
         "unsearched_count": len(unsearched),
     }
 

@@ -171,8 +171,12 @@ def _is_in_background(queue: QueueStats) -> bool:
         each.dead or each.is_failing or each.held_by or (each.ready and not each.consumers)
         for each in queue.subscriptions.values()
     )
+    # Anyone can give an ordinary queue such a name, but raftq never consumes its logs.
+    is_consumed = is_application_log(queue.name) and any(
+        each.depth or each.consumers for each in queue.subscriptions.values()
+    )
     is_stuck = queue.unavailable_partitions or queue.restoring_from
-    return not (is_troubled or is_stuck or queue.dead_letter_queue_depth)
+    return not (is_troubled or is_consumed or is_stuck or queue.dead_letter_queue_depth)
 
 
 async def queues(sampler: StatsSampler, visit: Visit, params: Params) -> Context:
