@@ -148,8 +148,8 @@ def merged(stored: TaskRecord | None, new: TaskRecord) -> TaskRecord:
 
 
 def _replaces(new: TaskRecord, stored: TaskRecord, *, is_sent_again: bool) -> bool:
-    is_success = new.status == base.TaskResultStatus.SUCCESSFUL
-    was_success = stored.status == base.TaskResultStatus.SUCCESSFUL
+    is_success = new.status == str(base.TaskResultStatus.SUCCESSFUL)
+    was_success = stored.status == str(base.TaskResultStatus.SUCCESSFUL)
     if is_sent_again:
         began_later = (new.last_attempted_at or 0) > (stored.last_attempted_at or 0)
         return is_success or (began_later and not was_success)
