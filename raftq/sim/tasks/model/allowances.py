@@ -38,6 +38,7 @@ class Allowance(Enum):
     SUSPECT_HOLDS_SLOTS = _WORKERS, "starts nothing else"
     SUSPECT_TAKES_BLAME = _WORKERS, "another job's crash can then count against a long suspect"
     SUSPECT_WAITS_FOR_SUSPECT = _WORKERS, "other suspects that have failed still wait"
+    WAITING_SUSPECT_IS_DELAYED = _WORKERS, "with a delay of up to five minutes"
     MIRROR_IGNORES_RUN_NOW = _TASKS, "keep a scheduled job's original time"
 
     # Dedup ids and unique jobs.
@@ -60,6 +61,7 @@ class Allowance(Enum):
     NEW_PARAMETER_TAKES_ARGUMENT = _TASKS, "because that looks like a new name"
     REMOVAL_UNSEEN_WITHOUT_LIST = _TASKS, "has no list, so the third and fourth jobs run"
     UNNAMED_ARGUMENTS_GO_BY_POSITION = _TASKS, "Its arguments go by position"
+    DECORATED_ARGUMENTS_GO_BY_POSITION = _TASKS, "that a decorator keeps for itself"
     CHANGED_VALIDATOR_FAILS_JOB = _TASKS, "After a changed validator, it fails"
     REMOTE_MEMBER_READ_BY_VALUE = _TASKS, "do not give a removed member's number"
     DIGEST_IS_UNREADABLE = _TASKS, "A reader whose classes have changed then cannot read it"
@@ -72,7 +74,7 @@ class Allowance(Enum):
     RESULT_IS_UNSTORABLE = _TASKS, "`unstorable_result`"
     FULL_DISK_FORGETS_JOB = _TASKS, "It forgets sooner if the disk fills up"
     EARLY_ACK_HAS_NO_OUTCOME = _TASKS, "acknowledges a job before its task has ended"
-    JOBS_PAGE_COUNTS_FAILURE = _JOB_VIEWS, "an older job that has failed after an early ack"
+    JOBS_PAGE_COUNTS_FAILURE = _JOB_VIEWS, "counted by their acks alone"
     FORWARDING_LOSES_ERROR = _TASKS, "only `keep_result` preserves its error"
     OLD_JOB_STAYS_DEAD = _TASKS, "stays dead until the copy succeeds"
     OLD_JOB_MISSES_SUCCESS = _TASKS, "sees the success only if"
@@ -104,6 +106,7 @@ class Allowance(Enum):
     CRASH_LOSES_REPORTS = _GUARANTEES, "A crash loses the reports"
     ATTEMPTS_OVERLAP = _ABORTS, "its attempt runs on until it has reconnected"
     LAST_REPORT_HOLDS_KEY = _ABORTS, "is settled only after its last report is stored"
+    MANY_LAST_REPORTS_HOLD_SLOTS = _ABORTS, "they keep their slots"
     FORK_LOSES_REPORTS = _ABORTS, "has forked are not stored"
     PROGRESS_BLOCKS_LOOP = _ABORTS, "blocks the other async tasks"
 
