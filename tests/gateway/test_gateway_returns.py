@@ -68,6 +68,7 @@ def test_a_retried_job_returns_to_its_subscription_each_time_that_it_dies():
         assert len(await take(client, "mail")) == 1
         for _ in range(2):
             [letter] = await take(client, reject=True)
+            letter.headers.pop("raftq-first-job", None)  # It leads to the job's progress.
             assert letter.headers == {"kind": "paid"}
             assert await take(client, "mail") == []
             assert await retry(client) == 1
