@@ -46,6 +46,8 @@ _GAPS_SECONDS: Final = (0.6 * DAY, 3 * DAY, 3 * DAY)
 """The shorter one puts a flow's send in doubt, but lets no result lapse. Progress lasts for two longer ones."""
 _COMMANDS: Final[tuple[CommandKind, ...]] = ("abort", "abort", "cancel", "run_now", "retry")
 _AIM_SECONDS: Final = 0.008
+_SENDING_SECONDS: Final = 0.3
+"""A flow's worker may send a step, and not have recorded that, for about this long."""
 _ENDING_SECONDS: Final = 300
 _RETRIES_MAX: Final = 4
 """A flow can need several: its retry finds a member that is aborted, and the next one replaces that."""
@@ -231,9 +233,27 @@ class TaskRun:
         call = await self._start_long_job(14)
         if host := await self._host_running(call):
             await self._operations.freeze(host, self._work(VISIBILITY_TIMEOUT + 2))
-        for _ in range(4):
-            await asyncio.sleep(1.5)
+        # The successor's next write would hide a stale one, so the first looks come quickly.
+        for seconds in 0.1, 0.2, 1.2, 1.5, 1.5, 1.5:
             self._begin(self._users.look(call))
+            await asyncio.sleep(seconds)
+
+    async def aimed_crashes(self) -> None:
+        """Workers crash where chance seldom puts it: just before an abort, and just after a step is sent."""
+        call = await self._start_long_job(14)
+        if host := await self._host_running(call):
+            self._operations.crash(host)
+            await asyncio.sleep(self._choose.uniform(0, 1))
+            self._begin(self._users.command("abort", call))
+            await asyncio.sleep(1)
+            self._operations.start_workers()
+        flow = await self._process.spawn(self._users.start_flow(self._version()))
+        await asyncio.sleep(self._choose.uniform(0, _SENDING_SECONDS))
+        for host in self._operations.hosts:
+            self._operations.crash(host)
+        self._operations.start_workers()
+        await self._work(2)
+        self._begin(self._users.look(flow))
 
     async def repeated_crashes(self) -> None:
         """A long job's worker is killed twice, which makes the job a suspect. Quick jobs follow."""
@@ -327,6 +347,7 @@ EPISODES: Final[dict[Episode, int]] = {
     TaskRun.absence: 1,
     TaskRun.takeover: 1,
     TaskRun.repeated_crashes: 1,
+    TaskRun.aimed_crashes: 2,
 }
 """Each episode and its weight."""
 

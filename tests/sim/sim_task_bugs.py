@@ -1,5 +1,6 @@
 """Bugs to plant in the task layer, each with the rule of the model that finds it."""
 
+import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -9,12 +10,15 @@ from raftq.calls.flows.state import FailedMember
 from raftq.calls.job_state import JobState
 from raftq.calls.records import ResultLogs
 from raftq.client.consuming import scheduler
+from raftq.jobs import cluster
 from raftq.jobs.core import arguments, attempts
 from raftq.jobs.core.abort_watch import AbortWatch
+from raftq.jobs.core.progress_store import AttemptProgress
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import TaskDefinition
 from raftq.jobs.flows import endings, runner, successes
 from raftq.jobs.flows.sending import FlowCalls
+from raftq.jobs.handler import JobHandler
 from raftq.jobs.on_failure import FailureSender
 from raftq.jobs.outcomes import JobOutcome
 from raftq.jobs.task import Task
@@ -64,6 +68,33 @@ async def give_up_in_time(flow, problem, leave=runner.FlowRunner._leave_to_other
 
 async def state_in_queue(_logs, job):
     return JobState(job.state), ""
+
+
+async def write_in_background(log, *arguments, write=ResultLog.write_until_stored):
+    log.last_write = asyncio.create_task(write(log, *arguments))
+
+
+def skip_suspect(handler, message, run=JobHandler.__call__):
+    keeps_result = handler._tasks.keeps_result(handler._attempts[message].call)
+    return None if message.source.suspicion and not keeps_result else run(handler, message)
+
+
+def with_new_dedup_id(calls, *arguments, outgoing=FlowCalls._outgoing):
+    call = outgoing(calls, *arguments)
+    return call._replace(dedup_id=f"{call.dedup_id}/{calls._lease.message.delivery_count}")
+
+
+async def win_conflict(progress, _owner):
+    _, progress._version = await progress._read()
+
+
+async def resume_a_step_ahead(flow, step, members, work_on=runner.FlowRunner._work_on):
+    unsent = flow._journal.state.unsent
+    if not flow._lease.is_first_delivery and not unsent(members):
+        for following in list(flow._plan.steps)[step + 1 : step + 2]:
+            if unsent(following):
+                await flow._send(step + 1, following)
+    await work_on(flow, step, members)
 
 
 RELEASED_BUGS = {
@@ -120,7 +151,7 @@ INVENTED_BUGS = {
         aborts, "_wait_for_end", resolving_to("cancelled"), "nothing runs after a stop", seed=6
     ),
     "a task's delivery limit is ignored": PlantedBug(
-        attempts, "is_last_attempt", returning(False), "attempts are limited", seed=1
+        attempts, "is_last_attempt", returning(False), "attempts are limited"
     ),
     "a flow passes a failed member": PlantedBug(
         successes, "ending_of", failure_passes, "a step follows the last one's success", seed=6
@@ -130,5 +161,42 @@ INVENTED_BUGS = {
     ),
     "a tool finds a job by its position": PlantedBug(
         JobFinder, "at_id", at_position, "a lost job's id finds no other", TaskRun.restore
+    ),
+    "a result is stored after the ack": PlantedBug(
+        ResultLog, "write_until_stored", write_in_background, "a task's own calls succeed", seed=3
+    ),
+    "a job is dropped after a crash": PlantedBug(
+        JobHandler, "__call__", skip_suspect, "a death has its on_failure"
+    ),
+    "a resumed flow sends a step early": PlantedBug(
+        runner.FlowRunner, "_work_on", resume_a_step_ahead, "a step follows the last one's success"
+    ),
+    "a resend has a new dedup id": PlantedBug(
+        FlowCalls,
+        "_outgoing",
+        with_new_dedup_id,
+        "a member is enqueued once",
+        TaskRun.aimed_crashes,
+    ),
+    "a stale attempt overwrites progress": PlantedBug(
+        AttemptProgress,
+        "_resolve_conflict",
+        win_conflict,
+        "the newest run's progress is stored",
+        TaskRun.takeover,
+    ),
+    "a suspect's abort is not looked up": PlantedBug(
+        AbortWatch,
+        "look_up",
+        resolving_to(False),
+        "an aborted job does not start again",
+        TaskRun.aimed_crashes,
+        seed=6,
+    ),
+    "a status ignores the results": PlantedBug(
+        cluster.ClusterJob,
+        "status",
+        cluster.ClusterJob._queues_status,
+        "a status is the job's state",
     ),
 }

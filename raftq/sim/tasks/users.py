@@ -47,6 +47,14 @@ _SHOWN: Final[dict[str, Outcome]] = {
     "unknown": "forgotten",
 }
 """What the tools' states mean."""
+_STATUSES: Final[dict[str, Outcome]] = {
+    **dict.fromkeys(("ready", "delayed", "in_flight"), "unfinished"),
+    "acked": "succeeded",
+    "dead": "failed",
+    "discarded": "cancelled",
+    "unknown": "forgotten",
+}
+"""What the states of `Job.status` mean."""
 
 
 class _Said(NamedTuple):
@@ -217,6 +225,13 @@ class Users:
         except JobNotFound:
             return "forgotten"
 
+    async def _status(self, call: Call, job_id: str) -> Outcome:
+        try:
+            job = await self._job(call, job_id)
+        except JobNotFound:
+            return "forgotten"
+        return _STATUSES[(await job.astatus()).state]
+
     async def _said(self, call: Call, job_id: str, seconds: float) -> _Said:
         try:
             job = await self._job(call, job_id)
@@ -239,8 +254,10 @@ class Users:
         began = self._recorder.now()
         said = await self._said(call, job_id, 0)
         before = after = await self._shown(job_id)
-        if said.outcome != after:  # The job may have moved on in between.
+        status = await self._status(call, job_id) if is_last else None
+        if said.outcome != after or status not in {None, after}:  # The job may have moved on.
             said = await self._said(call, job_id, 0)
+            status = await self._status(call, job_id) if is_last else None
             after = await self._shown(job_id)
         progress = None
         with suppress(JobNotFound):
@@ -252,6 +269,7 @@ class Users:
             ended=self._recorder.now(),
             progress=None if progress is None else Report(progress.done, progress.cursor),
             shown=(before, after),
+            status=status,
             is_last=is_last,
             **said._asdict(),
         )

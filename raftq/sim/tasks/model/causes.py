@@ -25,7 +25,9 @@ def faults_between(history: History, start: float, end: float, worker: str = "")
 
 def is_disturbed(history: History, run: RecordedRun) -> bool:
     """Return whether a fault may have kept the worker from storing how the run has ended."""
-    return bool(faults_between(history, run.began, run.ended + SETTLING_SECONDS, run.worker))
+    faults = faults_between(history, run.began, run.ended + SETTLING_SECONDS, run.worker)
+    # The workers after a gap or a restore are new, and have met neither.
+    return any(fault.kind not in {"gap", "restore"} or run.began < fault.ended for fault in faults)
 
 
 def may_be_lost(history: History, run: RecordedRun) -> bool:
@@ -63,8 +65,9 @@ def runs_for(history: History, call: Call) -> list[RecordedRun]:
 
 
 def is_retried(history: History, call: Call, start: float, end: float) -> bool:
+    """A retry that begins at `end` does not count. Otherwise it would excuse the look that has prompted it."""
     return any(
-        command.kind == "retry" and command.began <= end and start <= command.ended
+        command.kind == "retry" and command.began < end and start <= command.ended
         for command in commands_for(history, call)
     )
 

@@ -146,6 +146,8 @@ class Look:
     error: str = ""
     progress: Report | None = None
     shown: tuple[Outcome, Outcome]
+    status: Outcome | None = None
+    """What `Job.status` has said after `Job.result`. Only a last look asks."""
     is_last: bool = False
     """Whether the job has had the time to end, without faults and with workers that fit every call."""
 

@@ -1,5 +1,6 @@
 """The model's rules for cancelling and aborting a single job."""
 
+import itertools
 from typing import Final
 
 from raftq.sim.tasks.model import causes
@@ -9,12 +10,16 @@ from raftq.sim.tasks.model.verdict import Verdict
 
 LEARNING_SECONDS: Final = 1.5
 """A worker learns of an abort within this time."""
+_STARTING_SECONDS: Final = 0.2
+"""Without a fault, a task begins within this time after its worker has looked for an abort."""
 
 
 def check_stops(history: History, verdict: Verdict) -> None:
     for command in history.commands:
         if not command.is_stop or history.calls[command.token].is_flow:
             continue
+        if command.kind == "abort":
+            _check_no_restart(history, verdict, command)
         if command.is_confirmed:
             check_stopped(history, verdict, command, history.runs_of_job(command.job_id))
         elif _is_surely_unfinished(history, command):
@@ -31,6 +36,25 @@ def check_stopped(
         Allowance.LOST_ATTEMPT_RUNS_ON, all(causes.may_be_lost(history, run) for run in late)
     )
     verdict.require("nothing runs after a stop", is_stopped, command, *late)
+
+
+def _check_no_restart(history: History, verdict: Verdict, abort: Command) -> None:
+    """After a crash, an aborted job does not start again, not even for the time that a worker takes to learn."""
+    call = history.calls[abort.token]
+    for run, following in itertools.pairwise([*history.runs_of_job(abort.job_id), None]):
+        assert run is not None
+        is_killed = any(
+            fault.kind == "crash" and fault.worker == run.worker and fault.began == run.ended
+            for fault in history.faults
+        )
+        if is_killed:
+            is_right = (
+                following is None
+                or following.began <= abort.ended + _STARTING_SECONDS
+                or causes.may_be_lost(history, following)
+                or causes.is_retried(history, call, abort.began, following.began)
+            )
+            verdict.require("an aborted job does not start again", is_right, abort, following)
 
 
 def _is_surely_unfinished(history: History, command: Command) -> bool:

@@ -47,6 +47,10 @@ def _check_agreement(history: History, verdict: Verdict, look: Look) -> None:
         or (has_copy and look.outcome == "failed" and _may_stay_dead(verdict, call, after))
     )
     verdict.require("a job has one state", agrees, call, look, f"the tool shows {after}")
+    if look.status is not None:
+        # `result` and the tool differ only by an allowance, which then covers either answer.
+        is_same = look.status in {look.outcome, after}
+        verdict.require("a status is the job's state", is_same, call, look, look.status)
 
 
 def _may_stay_dead(verdict: Verdict, call: Call, copy: Outcome) -> bool:
@@ -169,9 +173,8 @@ def _check_error(history: History, verdict: Verdict, look: Look) -> None:
     call = history.calls[look.token]
     runs = [run for run in history.runs_of_job(look.job_id) if run.began <= look.ended]
     is_disturbed = causes.faults_between(history, call.began, look.ended)
-    is_plain = not (
-        call.declared.expires or call.declared.may_not_fit or causes.commands_for(history, call)
-    )
+    is_touched = any(each.began < look.ended for each in causes.commands_for(history, call))
+    is_plain = not (call.declared.expires or call.declared.may_not_fit or is_touched)
     if not runs or is_disturbed or not is_plain or runs[-1].may_have_acked:
         return
     is_rejected = runs[-1].ending == "rejected"
