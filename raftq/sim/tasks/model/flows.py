@@ -83,13 +83,13 @@ def _check_present_step(history: History, verdict: Verdict, command: Command) ->
         return
     for member in history.members(flow):
         for run in history.runs_of(member.token):
-            if run.began > command.ended and not causes.is_retried(
-                history, member, command.began, run.began
-            ):
-                is_brief = verdict.allows(
-                    Allowance.STEP_STARTS_DESPITE_ABORT, run.ended <= deadline
-                )
-                verdict.require("an aborted flow's members stop", is_brief, command, run)
+            is_wanted = causes.is_retried(history, member, command.began, run.began)
+            if run.ended <= command.began or is_wanted:
+                continue
+            is_brief = run.ended <= deadline
+            if run.began > command.ended:
+                is_brief = verdict.allows(Allowance.STEP_STARTS_DESPITE_ABORT, is_brief)
+            verdict.require("an aborted flow's members stop", is_brief, command, run)
 
 
 def _check_later_steps(history: History, verdict: Verdict, command: Command) -> None:
