@@ -54,7 +54,7 @@ def test_every_feature_survives_in_snapshots_and_logs(data, level):
 
 
 def test_a_node_below_the_stored_level_refuses_to_start(data):
-    refusal = f"needs feature level {FEATURE_LEVEL}.*--max-feature-level"
+    refusal = f"needs feature level {FEATURE_LEVEL}.*`max_feature_level`"
 
     async def main():
         async with node_on(data):
