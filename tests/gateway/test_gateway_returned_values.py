@@ -1,5 +1,6 @@
 """Every tool that returns a dead letter from a dead-letter queue sends the same message."""
 
+import json
 from contextlib import closing
 
 import pytest
@@ -64,5 +65,7 @@ def test_a_returned_job_has_its_body_key_headers_and_priority(site, tool):
 
     until(lambda: not client.describe_queue(f"{queue}-dead").depth)
     [first] = client.receive(queue, wait=60)
+    place, _ = json.loads(first.headers.pop("raftq-first-job"))  # It leads to the job's progress.
+    assert place == [queue, 0, 0]
     assert (first.body, first.key, first.headers) == (URGENT, b"customer", {"kind": "paid"})
     assert client.describe_queue(queue).ready == 1
