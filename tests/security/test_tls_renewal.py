@@ -198,7 +198,7 @@ def test_peer_files_come_from_toml_and_need_no_client_certificate(tmp_path):
 def test_unusable_peer_options_are_refused_at_start(tmp_path):
     files = install(tmp_path, [ROOT], leaf(ROOT, usages=[SERVER]), prefix="peer_tls")
     for name in files:
-        with pytest.raises(raftq.InvalidArgument, match=f"needs --{name.replace('_', '-')};"):
+        with pytest.raises(raftq.InvalidArgument, match=f"needs `{name}`;"):
             Node(data=tmp_path, **files | {name: None})
     with pytest.raises(raftq.InvalidArgument, match="needs the usages"):
         Node(data=tmp_path, **files)
