@@ -40,7 +40,7 @@ def test_a_seed_is_clean(seed):
 @pytest.mark.soak
 def test_a_campaign_is_clean_and_reaches_every_rule():
     counters = Counter()
-    for seed in range(16, 66):
+    for seed in range(1, 51):
         result = run_tasks(seed)
         assert result.violations == (), seed
         counters.update(result.counters)

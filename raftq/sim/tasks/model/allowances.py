@@ -78,6 +78,7 @@ class Allowance(Enum):
     FORWARDING_LOSES_ERROR = _TASKS, "only `keep_result` preserves its error"
     OLD_JOB_STAYS_DEAD = _TASKS, "stays dead until the copy succeeds"
     OLD_JOB_MISSES_SUCCESS = _TASKS, "sees the success only if"
+    OLD_JOB_FORGETS_SUCCESS = _TASKS, "is dead again once the copy's result has expired"
     RECOVERY_REUSES_POSITION = _GUARANTEES, "a forced recovery can give a lost job's position"
 
     # on_failure.

@@ -5,7 +5,7 @@ from typing import Final
 from raftq.sim.tasks.model import causes
 from raftq.sim.tasks.model.allowances import Allowance
 from raftq.sim.tasks.model.catalog import DAY
-from raftq.sim.tasks.model.history import Call, History, Look, Outcome
+from raftq.sim.tasks.model.history import Call, History, Look
 from raftq.sim.tasks.model.verdict import Verdict
 
 _ERROR_NAMES: Final = {"failed": "ConnectionError", "rejected": "PermissionError"}
@@ -22,7 +22,8 @@ def check_views(history: History, verdict: Verdict) -> None:
             continue  # `result` raises the same `Timeout` if it gets no response.
         _check_agreement(history, verdict, look)
         _check_finality(history, verdict, look, history.looks[:position])
-        if look.is_last:
+        # Calls can share a job. Whoever retries it during another's look takes a last look of their own.
+        if look.is_last and not causes.is_retried(history, call, look.began, look.ended):
             verdict.require("every job ends", look.outcome != "unfinished", call, look)
         if look.outcome == "cancelled":
             is_asked = causes.is_asked_to_stop(history, call, look.ended)
@@ -44,7 +45,7 @@ def _check_agreement(history: History, verdict: Verdict, look: Look) -> None:
     agrees = (
         look.outcome == after
         or _is_awaiting_outcome(history, verdict, look)
-        or (has_copy and look.outcome == "failed" and _may_stay_dead(verdict, call, after))
+        or (has_copy and look.outcome == "failed" and _may_stay_dead(history, verdict, look))
     )
     verdict.require("a job has one state", agrees, call, look, f"the tool shows {after}")
     if look.status is not None:
@@ -53,12 +54,17 @@ def _check_agreement(history: History, verdict: Verdict, look: Look) -> None:
         verdict.require("a status is the job's state", is_same, call, look, look.status)
 
 
-def _may_stay_dead(verdict: Verdict, call: Call, copy: Outcome) -> bool:
+def _may_stay_dead(history: History, verdict: Verdict, look: Look) -> bool:
     """Return whether a `Job` may be dead although the tools have found its copy in another state."""
+    call = history.calls[look.token]
+    _, copy = look.shown
     declared = call.declared
     has_link = declared.keeps_result and not (declared.has_dedup_id or declared.is_unique)
-    return verdict.allows(Allowance.OLD_JOB_STAYS_DEAD, copy != "succeeded") or verdict.allows(
-        Allowance.OLD_JOB_MISSES_SUCCESS, not has_link
+    has_result_expired = causes.has_succeeded(history, call, look.ended - DAY)
+    return (
+        verdict.allows(Allowance.OLD_JOB_STAYS_DEAD, copy != "succeeded")
+        or verdict.allows(Allowance.OLD_JOB_MISSES_SUCCESS, not has_link)
+        or verdict.allows(Allowance.OLD_JOB_FORGETS_SUCCESS, has_result_expired)
     )
 
 
