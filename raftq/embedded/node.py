@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, get_args
 
 from raftq.client.transport.url import default_admin_password
+from raftq.embedded.leaving import NodeDeparture
 from raftq.embedded.lifecycle import LEAVE_SECONDS, READY_SECONDS, Lifecycle, wait_until_ready
 from raftq.embedded.process import ProcessRuntime
 from raftq.embedded.runtime import (
@@ -340,8 +341,6 @@ class Node(Lifecycle[BlockingNode]):
             Timeout: The time has passed. The message says what the removal waits for.
             ConnectionFailed: The node is not running.
         """
-        from raftq.embedded.leaving import NodeDeparture  # noqa: PLC0415 - few nodes leave.
-
         limit = None if seconds is None else parse_duration(seconds, "seconds")
         self._started()
         if self._started_by != process_id():

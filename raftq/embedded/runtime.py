@@ -27,6 +27,7 @@ from raftq.embedded.address import (
     with_peer_advertise,
 )
 from raftq.embedded.monitor import ReadinessLog
+from raftq.embedded.questions import answer
 from raftq.embedded.readiness import not_ready
 from raftq.embedded.real_environment import environment_of
 from raftq.embedded.seeds import PEER_PORT, parse_seeds
@@ -441,8 +442,6 @@ class LoopRuntime:
         return [self._wording.text(reason) for reason in reasons]
 
     async def ask(self, question: str) -> Any:
-        from raftq.embedded.questions import answer  # noqa: PLC0415 - few nodes are asked.
-
         if self.server.stopped:
             raise ConnectionFailed(NOT_RUNNING)
         with self._wording.applied():
