@@ -9,6 +9,7 @@ status is 1 if the total of a workload has risen by more than the tolerance. It 
 """
 
 import argparse
+import compileall
 import io
 import os
 import re
@@ -113,6 +114,8 @@ def unpack(version: str, tree: Path) -> None:
             archive.extractall(tree)
     shutil.copytree(ROOT / "bench" / "paired", tree / "bench" / "paired")
     (tree / "bench" / "__init__.py").touch()
+    # Otherwise each node compiles everything, and on a busy machine starts too late.
+    compileall.compile_dir(tree, quiet=1)
 
 
 @contextmanager
