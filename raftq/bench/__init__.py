@@ -2,6 +2,7 @@
 
 A case is a named workload. It runs on a cluster from `clusters`, through a driver, and gives one row.
 
+    load/                       a workload of the user's choice (`raftq bench load`)
     clusters                    starts and stops a broker's nodes
     brokers/                    a driver for each broker
     cases                       the cases that any broker can run

@@ -4,7 +4,7 @@ from typing import Any
 
 from typer.core import TyperGroup
 
-from raftq.cli.bench import applications, commands, compare, neighbours, scenarios
+from raftq.cli.bench import applications, commands, compare, load, neighbours, scenarios
 from raftq.cli.framework.declared import App
 
 
@@ -27,6 +27,7 @@ app = App(
     `raftq bench` and `raftq bench CASE...` mean `raftq bench run`.
     """,
 )
+app.command()(load.load)
 app.command()(commands.run)
 app.command()(commands.features)
 app.command()(scenarios.move)

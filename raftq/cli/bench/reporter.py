@@ -68,7 +68,7 @@ def reporting(total: int, *, as_json: bool, path: Path | None = None) -> Iterato
         path.touch()  # Fail now, not after minutes.
     columns = TextColumn("{task.description}"), TextColumn("{task.completed}/{task.total}")
     progress = transient_bars(SpinnerColumn(), *columns, TimeElapsedColumn())
-    with _interrupt_on_sigterm(), progress:
+    with interrupt_on_sigterm(), progress:
         reporter = BenchReporter(progress, total, as_json=as_json, path=path)
         yield reporter
     if not as_json:
@@ -76,7 +76,7 @@ def reporting(total: int, *, as_json: bool, path: Path | None = None) -> Iterato
 
 
 @contextmanager
-def _interrupt_on_sigterm() -> Iterator[None]:
+def interrupt_on_sigterm() -> Iterator[None]:
     """Treat SIGTERM like Ctrl-C, even where that is ignored, so that temporary data is removed."""
 
     def end(*_: object) -> None:

@@ -154,6 +154,16 @@ UrlOption = Annotated[
         metavar="URL",
     ),
 ]
+OptionalUrlOption = Annotated[
+    str | None,
+    typer.Option(
+        "--url",
+        envvar="RAFTQ_URL",
+        callback=lambda url: url if url is None else _check_url(url),
+        help="Cluster address: raftq://HOST:PORT[,HOST:PORT...], or raftqs:// for TLS. By default, three temporary nodes are started.",
+        metavar="URL",
+    ),
+]
 ToOption = Annotated[
     str,
     typer.Option(

@@ -1,0 +1,117 @@
+"""Measures a generator's messages, and the delays that the generator itself causes.
+
+A latency counts from the time for which its message was scheduled, however late that was sent. It is
+measured if that time is after the warm-up. A message counts towards a rate if it arrives within the
+measured seconds.
+"""
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftq.bench.load.bodies import UNSCHEDULED
+from raftq.bench.load.histogram import Histogram
+from raftq.bench.load.ledger import Ledger
+
+Clock = Callable[[], float]
+"""Returns the coordinator's `time.monotonic()`."""
+
+_PROBE_SECONDS: Final = 0.01
+
+
+@dataclass(slots=True)
+class Flow:
+    """The acknowledgements or the deliveries of some period."""
+
+    messages: int = 0
+    measured_messages: int = 0
+    last_at: float = -math.inf
+    """When the last measured message arrived."""
+    latency: Histogram = field(default_factory=Histogram)
+    warm_up_latency: Histogram = field(default_factory=Histogram)
+
+    def add(self, other: "Flow") -> None:
+        self.messages += other.messages
+        self.measured_messages += other.measured_messages
+        self.last_at = max(self.last_at, other.last_at)
+        self.latency.add(other.latency)
+        self.warm_up_latency.add(other.warm_up_latency)
+
+
+@dataclass(slots=True)
+class Tally:
+    """The figures of some period, which can be summed over periods and generators."""
+
+    sent: Flow = field(default_factory=Flow)
+    received: Flow = field(default_factory=Flow)
+    failed: int = 0
+    failure: str | None = None
+    """The error of the first failed send."""
+    unsent: int = 0
+    """Scheduled messages that the producers never got to."""
+
+    def add(self, other: "Tally") -> None:
+        self.sent.add(other.sent)
+        self.received.add(other.received)
+        self.failed += other.failed
+        self.failure = self.failure or other.failure
+        self.unsent += other.unsent
+
+
+@dataclass(slots=True)
+class Strain:
+    """How hard one generator worked during the measured seconds."""
+
+    cpu_share: float = 0.0
+    """Of the one core that it can use."""
+    delay: Histogram = field(default_factory=Histogram)
+    """How long work that was due waited for the generator, because that was busy or had no core."""
+
+
+class Meter:
+    """Collects the figures of one generator."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.clock = clock
+        self.ledger = Ledger()
+        self.strain = Strain()
+        self.tally = Tally()
+        self._from = math.inf
+        self._until = math.inf
+
+    def measure_between(self, begin: float, end: float) -> None:
+        self._from = begin
+        self._until = end
+
+    def take_tally(self) -> Tally:
+        """Return the figures since the last call."""
+        taken, self.tally = self.tally, Tally()
+        return taken
+
+    def record(self, flow: Flow, scheduled: float, count: int = 1) -> None:
+        """Count messages that have just been acknowledged or delivered."""
+        now = self.clock()
+        flow.messages += count
+        if self._from <= now <= self._until:
+            flow.measured_messages += count
+            flow.last_at = now
+        if scheduled >= self._from:
+            flow.latency.record(now - scheduled, count)
+        elif scheduled != UNSCHEDULED:
+            flow.warm_up_latency.record(now - scheduled, count)
+
+    async def watch_strain(self) -> None:
+        """Probe the event loop during the measured seconds. A pause delays every probe that it covers."""
+        await asyncio.sleep(self._from - self.clock())
+        began, cpu_before = self.clock(), time.process_time()
+        due = began + _PROBE_SECONDS
+        while due < self._until:
+            await asyncio.sleep(due - self.clock())
+            now = max(self.clock(), due)
+            while due <= now:
+                self.strain.delay.record(now - due)
+                due += _PROBE_SECONDS
+            self.strain.cpu_share = (time.process_time() - cpu_before) / (now - began)

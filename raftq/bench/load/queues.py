@@ -1,0 +1,76 @@
+"""Creates and deletes the queues of a load. Their names are random, so no existing queue is touched."""
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from raftq.bench.load.receiving import subscription_name
+from raftq.bench.load.workload import Workload
+from raftq.client.client import AsyncClient
+from raftq.errors import QueueNotFound, RaftqError
+
+_CONCURRENT_CALLS: Final = 16
+
+
+@asynccontextmanager
+async def own_queues(client: AsyncClient, workload: Workload) -> AsyncIterator[tuple[str, ...]]:
+    """Create the queues and their subscriptions, and delete them however the block ends."""
+    prefix = f"bench-load-{secrets.token_hex(6)}"
+    names = tuple(f"{prefix}-{number + 1}" for number in range(workload.queues))
+    created: list[str] = []
+
+    async def create(name: str) -> None:
+        created.append(name)
+        try:
+            await client.create_queue(name, **workload.create_options())
+        except RaftqError as error:
+            if error.outcome == "not_applied":
+                created.remove(name)
+            raise
+        for number in range(1, workload.subscriptions):
+            await client.subscribe(name, subscription_name(number))
+
+    async def delete(name: str) -> None:
+        with suppress(QueueNotFound):
+            await client.delete_queue(name, force=True)
+
+    try:
+        await _for_each(names, create)
+        yield names
+    finally:
+        try:
+            await _for_each(created, delete)
+        except RaftqError as error:
+            text = f"the queues {prefix}-* are left; remove them with `raftq queue delete`: {error}"
+            raise type(error)(text, outcome=error.outcome) from error
+
+
+async def count_waiting(client: AsyncClient, names: Sequence[str]) -> int:
+    """Count the messages that the queues have yet to deliver, once for each subscription."""
+    waiting = 0
+
+    async def count(name: str) -> None:
+        nonlocal waiting
+        description = await client.describe_queue(name)
+        for partition in description.partitions:
+            for counts in partition.subscriptions.values():
+                waiting += counts.depth
+
+    await _for_each(names, count)
+    return waiting
+
+
+async def _for_each(names: Sequence[str], call: Callable[[str], Awaitable[None]]) -> None:
+    """Make a few calls at a time. Calls that have begun are completed even if this is cancelled."""
+    for first in range(0, len(names), _CONCURRENT_CALLS):
+        group = names[first : first + _CONCURRENT_CALLS]
+        calls = asyncio.gather(*map(call, group), return_exceptions=True)
+        try:
+            await asyncio.shield(calls)
+        finally:
+            results = await calls
+        for result in results:
+            if result is not None:
+                raise result

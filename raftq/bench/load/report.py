@@ -1,0 +1,160 @@
+"""The merged figures of a load, and the conclusions from them."""
+
+from dataclasses import asdict, dataclass
+from typing import Any, Final, NamedTuple
+
+from raftq.bench.load.histogram import Histogram
+from raftq.bench.load.meter import Flow, Strain, Tally
+from raftq.bench.load.workload import Workload
+
+_BUSY_SHARE: Final = 0.9
+_NOTICEABLE_DELAY_MS: Final = 5.0
+_SHORTFALL_SHARE: Final = 0.02
+_ON_THE_WAY_SECONDS: Final = 0.1
+"""The messages of this long may be on their way when the measurement ends."""
+
+
+class Second(NamedTuple):
+    """About one second of a load."""
+
+    second: float
+    """Its end, counted from the start of the producers. While filling, from the start of that."""
+    phase: str
+    """"fill", "warm-up", "measure" or "drain"."""
+    seconds: float
+    sent: int
+    received: int
+    failed: int
+    backlog: int
+    """Acknowledged messages that have not been received, once for each subscription."""
+    acknowledge_p50_ms: float | None
+    acknowledge_p99_ms: float | None
+    receive_p50_ms: float | None
+    receive_p99_ms: float | None
+
+
+def second_of(tally: Tally, *, second: float, phase: str, seconds: float, backlog: int) -> Second:
+    acknowledge, receive = _all_latencies(tally.sent), _all_latencies(tally.received)
+    return Second(
+        second=round(second, 2),
+        phase=phase,
+        seconds=round(seconds, 6),
+        sent=tally.sent.messages,
+        received=tally.received.messages,
+        failed=tally.failed,
+        backlog=backlog,
+        acknowledge_p50_ms=acknowledge.percentile_ms(50),
+        acknowledge_p99_ms=acknowledge.percentile_ms(99),
+        receive_p50_ms=receive.percentile_ms(50),
+        receive_p99_ms=receive.percentile_ms(99),
+    )
+
+
+def _all_latencies(flow: Flow) -> Histogram:
+    both = Histogram()
+    both.add(flow.latency)
+    both.add(flow.warm_up_latency)
+    return both
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Report:
+    """The result of a load.
+
+    Counts cover all messages. Rates and latencies leave out the warm-up and the filling of the backlog.
+    """
+
+    workload: Workload
+    sent: int
+    """Acknowledged messages."""
+    received: int
+    """This and the next four count a message once for each subscription."""
+    lost: int
+    """Acknowledged, but neither received nor still in the queue."""
+    unreceived: int
+    """Still in the queue at the end."""
+    duplicated: int
+    reordered: int
+    failed: int
+    failure: str | None
+    unsent: int
+    sent_per_second: float
+    received_per_second: float
+    acknowledge: Histogram
+    receive: Histogram
+    strains: tuple[Strain, ...]
+    """One for each generator."""
+    timeline: tuple[Second, ...]
+
+    @property
+    def generator_share(self) -> float:
+        """The part of a core that the busiest generator used."""
+        return max(strain.cpu_share for strain in self.strains)
+
+    @property
+    def generator_delay_ms(self) -> float:
+        """The p99 of the delay that the slowest generator added."""
+        return max(strain.delay.percentile_ms(99) or 0 for strain in self.strains)
+
+    @property
+    def is_generator_limit(self) -> bool:
+        """Whether a generator used up its core, or its own delays explain half of the p99 latency."""
+        latency_ms = self.acknowledge.percentile_ms(99)
+        is_late = latency_ms is not None and self.generator_delay_ms >= max(
+            latency_ms / 2, _NOTICEABLE_DELAY_MS
+        )
+        return is_late or self.generator_share >= _BUSY_SHARE
+
+    @property
+    def producers_kept_up(self) -> bool:
+        if self.failed or self.unsent:
+            return False
+        rate = self.workload.rate
+        return rate is None or self._reaches(self.sent_per_second, rate, _ON_THE_WAY_SECONDS)
+
+    @property
+    def consumers_kept_up(self) -> bool:
+        workload = self.workload
+        if not workload.consumers:
+            return True
+        each_subscription = self.received_per_second / workload.subscriptions
+        on_the_way = _ON_THE_WAY_SECONDS + workload.hold_seconds
+        has_rate = self._reaches(each_subscription, self.sent_per_second, on_the_way)
+        return has_rate and not self.unreceived
+
+    @property
+    def kept_up(self) -> bool:
+        """Whether the messages were sent at the workload's rate, and received as fast."""
+        return self.producers_kept_up and self.consumers_kept_up
+
+    def _reaches(self, rate: float, wanted: float, on_the_way_seconds: float) -> bool:
+        seconds = self.workload.seconds
+        allowed = wanted * (_SHORTFALL_SHARE * seconds + on_the_way_seconds) + self.workload.batch
+        return (wanted - rate) * seconds <= allowed
+
+    def row(self) -> dict[str, Any]:
+        """Return the report as JSON values."""
+        workload = asdict(self.workload)
+        del workload["payload"]
+        return {
+            "sent": self.sent,
+            "received": self.received,
+            "lost": self.lost,
+            "duplicated": self.duplicated,
+            "reordered": self.reordered,
+            "unreceived": self.unreceived,
+            "unsent": self.unsent,
+            "failed": self.failed,
+            "failure": self.failure,
+            "sent_per_second": round(self.sent_per_second, 1),
+            "received_per_second": round(self.received_per_second, 1),
+            "kept_up": self.kept_up,
+            "generators": len(self.strains),
+            "generator_was_limit": self.is_generator_limit,
+            "generator_share": round(self.generator_share, 2),
+            "generator_delay_p99_ms": self.generator_delay_ms,
+            "workload": workload,
+            "acknowledge_latency": self.acknowledge.row(),
+            "receive_latency": self.receive.row(),
+            "timeline": [second._asdict() for second in self.timeline],
+        }

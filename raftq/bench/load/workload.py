@@ -1,0 +1,184 @@
+"""Describes a load, and refuses one that no cluster could carry."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raftq.bench.load.bodies import STAMP_BYTES
+from raftq.client.options import read_queue_options
+from raftq.errors import InvalidArgument
+from raftq.limits import (
+    MAX_BATCH_MESSAGES,
+    MAX_CURSORS,
+    MAX_INDEXED_KEYS,
+    MAX_MESSAGE_BYTES,
+    MAX_PARTITIONS,
+    MAX_RECEIVE_MESSAGES,
+    MAX_SESSIONS,
+    MIB,
+)
+
+KEY_CHOICES: Final = ("round-robin", "random")
+
+_SECONDS_MAX: Final = 86_400
+_RANGES: Final = {
+    "message_size": (STAMP_BYTES, MAX_MESSAGE_BYTES),
+    "rate": (0.001, 1_000_000_000),
+    "producers": (0, MAX_SESSIONS),
+    "consumers": (0, MAX_SESSIONS),
+    "queues": (1, MAX_SESSIONS),
+    "partitions": (1, MAX_PARTITIONS),
+    "subscriptions": (1, MAX_CURSORS),
+    "keys": (0, MAX_INDEXED_KEYS),
+    "backlog": (0, 10_000_000_000),
+    "in_flight": (1, 1_000_000),
+    "batch": (1, MAX_BATCH_MESSAGES),
+    "prefetch": (0, MAX_RECEIVE_MESSAGES),
+    "random_share": (0, 1),
+    "warm_up": (0, _SECONDS_MAX),
+    "seconds": (0.2, _SECONDS_MAX),
+}
+_BATCH_BYTES_MAX: Final = 64 * MIB
+_ENCRYPTION_BYTES: Final = 64
+"""More than encryption adds to a body."""
+_REFUSED_OPTIONS: Final = {
+    "partitions": "use --partitions",
+    "dead_letter_queue": "the load touches no queue but its own",
+    "colocate_with": "the load touches no queue but its own",
+    "protected": "the load must delete its queues",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """A load. Raises: InvalidArgument, which names the options of `raftq bench load`."""
+
+    message_size: int = 1024
+    rate: float | None = None
+    """Messages per second of all producers together. None sends as fast as `in_flight` allows."""
+    producers: int = 1
+    """For each queue."""
+    consumers: int = 1
+    """For each subscription."""
+    queues: int = 1
+    partitions: int = 1
+    subscriptions: int = 1
+    """For each queue. Each gets every message."""
+    keys: int = 0
+    key_choice: str = "round-robin"
+    backlog: int = 0
+    """Messages that are stored, in all queues together, before the consumers start."""
+    in_flight: int = 1000
+    """The most unacknowledged messages of a producer."""
+    batch: int = 1
+    """Messages in each call of a producer."""
+    prefetch: int | None = None
+    payload: bytes | None = field(default=None, repr=False)
+    """Repeated or cut to fill each body, in place of random bytes."""
+    random_share: float = 1.0
+    """The part of each body that is random. The rest is zeros."""
+    queue_options: Mapping[str, Any] = field(default_factory=dict)
+    """Arguments of `create_queue`."""
+    warm_up: float = 0.0
+    """Seconds of load before the measured ones."""
+    seconds: float = 10.0
+
+    def __post_init__(self) -> None:
+        _check_ranges(self)
+        _check_clients(self)
+        _check_queue_options(self)
+        _check_room(self)
+
+    @property
+    def all_producers(self) -> int:
+        return self.queues * self.producers
+
+    @property
+    def all_consumers(self) -> int:
+        return self.queues * self.subscriptions * self.consumers
+
+    @property
+    def stored_messages(self) -> int:
+        """The messages that the queues will certainly hold at one time."""
+        if self.consumers or self.rate is None:
+            return self.backlog
+        return self.backlog + int(self.rate * (self.warm_up + self.seconds))
+
+    @property
+    def hold_seconds(self) -> float:
+        """How long the queues' options keep each message from consumers."""
+        options = self.create_options()
+        sorting = options.get("reorder_window", 1) if options.get("ordering") == "timestamp" else 0
+        return float((options.get("delay") or 0) + sorting)
+
+    def create_options(self) -> dict[str, Any]:
+        """Return the arguments of `create_queue`. The limit on a message's size is raised if necessary."""
+        options: dict[str, Any] = read_queue_options(self.queue_options)
+        options["partitions"] = self.partitions
+        needed = self.message_size + (_ENCRYPTION_BYTES if options.get("encrypted") else 0)
+        if needed > MIB:
+            options.setdefault("max_message_bytes", min(needed, MAX_MESSAGE_BYTES))
+        return options
+
+
+def _flag(name: str) -> str:
+    return "--" + name.replace("_", "-")
+
+
+def _check_ranges(workload: Workload) -> None:
+    for name, (low, high) in _RANGES.items():
+        value = getattr(workload, name)
+        if value is not None and not low <= value <= high:
+            raise InvalidArgument(f"{_flag(name)} must be {low:,} to {high:,}, not {value!r:.40}")
+    if workload.key_choice not in KEY_CHOICES:
+        raise InvalidArgument(f"--key-choice must be {' or '.join(KEY_CHOICES)}")
+    if workload.payload == b"":
+        raise InvalidArgument("the payload is empty")
+
+
+def _check_clients(workload: Workload) -> None:
+    if not workload.producers and not (workload.backlog and workload.consumers):
+        raise InvalidArgument("--producers 0 needs a --backlog and --consumers that drain it")
+    if not workload.producers and (workload.rate is not None or workload.warm_up):
+        raise InvalidArgument("--rate and --warm-up need at least one of --producers")
+    clients = workload.all_producers + workload.all_consumers
+    if clients > MAX_SESSIONS:
+        raise InvalidArgument(
+            f"the load has {clients:,} producers and consumers, and at most {MAX_SESSIONS:,} are "
+            "possible; --producers counts for each queue, and --consumers for each subscription"
+        )
+    if workload.batch > workload.in_flight:
+        raise InvalidArgument(
+            f"--batch {workload.batch} exceeds --in-flight {workload.in_flight}; raise --in-flight"
+        )
+    if workload.batch * workload.message_size > _BATCH_BYTES_MAX:
+        raise InvalidArgument(f"a batch exceeds {_BATCH_BYTES_MAX // MIB} MiB; lower --batch")
+
+
+def _check_queue_options(workload: Workload) -> None:
+    for name, reason in _REFUSED_OPTIONS.items():
+        if workload.queue_options.get(name):
+            raise InvalidArgument(f"the queue option {name} cannot be used: {reason}")
+    options = workload.create_options()
+    if options.get("paused") and workload.consumers:
+        raise InvalidArgument("a paused queue delivers nothing; add --consumers 0")
+    largest = options.get("max_message_bytes")
+    if isinstance(largest, int) and workload.message_size > largest:
+        raise InvalidArgument(
+            f"--message-size {workload.message_size} exceeds the queue's max_message_bytes, {largest}"
+        )
+
+
+def _check_room(workload: Workload) -> None:
+    """Refuse a load whose producers would wait for room that no consumer makes."""
+    options = workload.create_options()
+    if options.get("overflow", "reject") != "reject":
+        return
+    messages = workload.stored_messages // workload.queues
+    for name, needed in ("max_messages", messages), ("max_bytes", messages * workload.message_size):
+        limit = options.get(name)
+        if isinstance(limit, int) and 0 < limit < needed:
+            raise InvalidArgument(
+                f"a queue must hold {messages:,} messages before any is consumed, but its {name} "
+                f"is {limit:,}; raise that, or lower --backlog or --rate"
+            )

@@ -1,0 +1,152 @@
+"""`raftq bench load`: runs a workload of the user's choice."""
+
+import secrets
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from raftq.bench.load import charts
+from raftq.bench.load.protocol import Target
+from raftq.bench.load.report import Report
+from raftq.bench.load.run import run_load
+from raftq.bench.load.workload import KEY_CHOICES, Workload
+from raftq.cli.bench import load_output
+from raftq.cli.bench.reporter import interrupt_on_sigterm
+from raftq.cli.framework.declared import optional, takes
+from raftq.cli.framework.options import (
+    DIRECTORY,
+    DURATION,
+    SIZE,
+    JsonOption,
+    OptionalUrlOption,
+    TimeoutOption,
+    choice,
+)
+from raftq.cli.queues import queue_options
+from raftq.client.client import DEFAULT_TIMEOUT
+from raftq.env import loop
+from raftq.errors import InvalidArgument
+from raftq.launcher.processes import Processes
+from raftq.text.rates import parse_rate
+
+_GENERATORS_MAX: Final = 256
+
+
+def _option(kind: Any, text: str, **settings: Any) -> Any:
+    return optional(kind, "Workload", text, **settings)
+
+
+_WORKLOAD_FLAGS: Final = {
+    "message_size": _option(int, "Bytes in each body, at least 16. Default: 1KiB.", **SIZE),
+    "rate": _option(
+        str,
+        "Messages per second of all producers together, or like 600/m. Default: as many as possible.",
+        metavar="RATE",
+    ),
+    "producers": _option(int, "Producers for each queue. Default: 1."),
+    "consumers": _option(int, "Consumers for each subscription. 0 only sends. Default: 1."),
+    "queues": _option(int, "Number of queues. Default: 1."),
+    "partitions": _option(int, "Partitions of each queue. Default: 1."),
+    "subscriptions": _option(int, "Subscriptions of each queue. Default: 1."),
+    "keys": _option(int, "Give the messages this many different keys. Default: none."),
+    "key_choice": _option(str, "How keys are chosen. Default: round-robin.", **choice(KEY_CHOICES)),
+    "backlog": _option(int, "Messages to store before the consumers start."),
+    "in_flight": _option(
+        int, "Most unacknowledged messages of a producer. 1 waits for each. Default: 1000."
+    ),
+    "batch": _option(int, "Messages in each call of a producer. Default: 1."),
+    "prefetch": _option(int, "Most unacknowledged messages of a consumer. Default: automatic."),
+    "warm_up": _option(float, "Run the load this long before measuring.", **DURATION),
+    "seconds": _option(float, "How long to measure. Default: 10 seconds.", **DURATION),
+}
+_QUEUE_FLAGS: Final = {
+    name: flag
+    for name, flag in queue_options.CREATE_FLAGS.items()
+    if name not in {"exist_ok", "partitions", "dead_letter_queue", "colocate_with", "protected"}
+}
+Generators = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        max=_GENERATORS_MAX,
+        help="Processes that share the producers and consumers. Default: half of the cores, up to 8.",
+    ),
+]
+Plots = Annotated[
+    Path | None,
+    typer.Option(**DIRECTORY, help="Write charts to this directory. Needs the extra `bench`."),
+]
+Secure = Annotated[
+    bool, typer.Option("--secure", help="Start the temporary nodes with TLS and users.")
+]
+
+
+@takes(_WORKLOAD_FLAGS | _QUEUE_FLAGS)
+def load(
+    url: OptionalUrlOption = None,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT,
+    secure: Secure = False,
+    generators: Generators = None,
+    plots: Plots = None,
+    as_json: JsonOption = False,
+    **options: Any,
+) -> None:
+    """Run a load of your choice, and report its rates, its latencies and any lost message.
+
+    It creates queues of its own, with the options of `raftq queue create`, and deletes them at the
+    end. Latencies count from the time for which a message was scheduled. The exit status is 1 if a
+    message was lost.
+
+        raftq bench load --message-size 1KiB --rate 20000 --producers 50 --consumers 10 --partitions 6 --seconds 60
+        raftq bench load --url raftq://10.0.0.1:7400 --rate 5000 --keys 1000 --ordering key --json
+        raftq bench load --backlog 1000000 --producers 0 --consumers 4 --plots charts
+    """
+    if secure and url:
+        raise typer.BadParameter("--secure starts temporary nodes; leave out --url and RAFTQ_URL")
+    workload = _workload(options)
+    if plots is not None:
+        charts.prepare(plots)
+
+    async def measure() -> Report:
+        async with _cluster(url, timeout, secure=secure) as target:
+            printer = load_output.SecondPrinter(as_json=as_json)
+            return await run_load(workload, target, generators=generators, on_second=printer)
+
+    load_output.print_cluster(url, as_json=as_json)
+    with interrupt_on_sigterm():
+        report = loop.run(measure())
+    load_output.print_report(report, url, as_json=as_json)
+    if plots is not None:
+        load_output.print_charts(charts.draw(report, plots), as_json=as_json)
+    load_output.fail_on_loss(report)
+
+
+def _workload(options: dict[str, Any]) -> Workload:
+    given = {name: options[name] for name in _WORKLOAD_FLAGS if options[name] is not None}
+    try:
+        if "rate" in given:
+            given["rate"] = float(parse_rate(given["rate"], "--rate"))
+        for_queues = queue_options.given({name: options[name] for name in _QUEUE_FLAGS})
+        return Workload(**given, queue_options=for_queues)
+    except InvalidArgument as error:
+        raise typer.BadParameter(str(error)) from error
+
+
+@asynccontextmanager
+async def _cluster(url: str | None, timeout: float, *, secure: bool) -> AsyncIterator[Target]:  # noqa: ASYNC109 - it is the clients'.
+    """The cluster at `url`, or else three temporary nodes."""
+    if url is not None:
+        yield Target(url, timeout)
+        return
+    with tempfile.TemporaryDirectory(prefix="raftq-load-") as data:
+        password = secrets.token_hex() if secure else None
+        nodes = Processes(data=data, tls=secure, admin_password=password)
+        try:
+            await nodes.start()
+            yield Target(nodes.url, timeout, {"tls_ca": nodes.tls_ca})
+        finally:
+            nodes.kill_all()

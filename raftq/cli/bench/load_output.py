@@ -1,0 +1,144 @@
+"""Prints the progress and the report of `raftq bench load`."""
+
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from raftq.bench.load.histogram import PERCENTILES, Histogram
+from raftq.bench.load.report import Report, Second
+from raftq.cli.framework.output import print_json, print_note, print_text
+from raftq.client.transport.url import parse_url
+from raftq.errors import RaftqError
+from raftq.text.plurals import counted
+
+_SECOND_LINE: Final = "{:>6}  {:<7} {:>10} {:>10} {:>10} {:>11} {:>15}"
+_SECOND_HEADINGS: Final = (
+    *("second", "phase", "sent/s", "received/s", "backlog"),
+    *("ack p99 ms", "receive p99 ms"),
+)
+_LATENCY_LINE: Final = "{:<20}" + " {:>9}" * len(PERCENTILES)
+
+
+def _printer(*, as_json: bool) -> Callable[[str], None]:
+    """With --json, standard output has only the report."""
+    return print_note if as_json else print_text
+
+
+def _public_url(url: str | None) -> str | None:
+    return None if url is None else parse_url(url).public_url
+
+
+def print_cluster(url: str | None, *, as_json: bool) -> None:
+    local = "three temporary local nodes; for your cluster, give --url or set RAFTQ_URL"
+    _printer(as_json=as_json)(f"Measuring {_public_url(url) or local}")
+
+
+class SecondPrinter:
+    """Prints a line for each second, below a line of headings."""
+
+    def __init__(self, *, as_json: bool) -> None:
+        self._print = _printer(as_json=as_json)
+        self._has_headings = False
+
+    def __call__(self, second: Second) -> None:
+        if not self._has_headings:
+            self._has_headings = True
+            self._print(_SECOND_LINE.format(*_SECOND_HEADINGS))
+        line = _SECOND_LINE.format(
+            f"{second.second:.1f}",
+            second.phase,
+            f"{second.sent / second.seconds:,.0f}",
+            f"{second.received / second.seconds:,.0f}",
+            f"{second.backlog:,}",
+            _milliseconds(second.acknowledge_p99_ms),
+            _milliseconds(second.receive_p99_ms),
+        )
+        self._print(line + (f"  {second.failed:,} failed" if second.failed else ""))
+
+
+def print_report(report: Report, url: str | None, *, as_json: bool) -> None:
+    if as_json:
+        print_json({"url": _public_url(url), "local": url is None} | report.row())
+        return
+    for line in ("", *_counts(report), "", *_latencies(report), *_conclusions(report)):
+        print_text(line)
+
+
+def print_charts(paths: Sequence[Path], *, as_json: bool) -> None:
+    for path in paths:
+        _printer(as_json=as_json)(f"wrote {path}")
+
+
+def fail_on_loss(report: Report) -> None:
+    """Raises: RaftqError if an acknowledged message was lost."""
+    if not report.lost:
+        return
+    options = report.workload.create_options()
+    causes = [
+        name for name in ("message_ttl", "retain_seconds", "retain_bytes") if options.get(name)
+    ]
+    if options.get("overflow", "reject") != "reject":
+        causes.append("overflow")
+    if options.get("acks", "quorum") != "quorum":
+        causes.append("acks")
+    lost = counted(
+        report.lost, "acknowledged message was", "acknowledged messages were", grouped=True
+    )
+    hint = f"; the queues' {' and '.join(causes)} can cause that" if causes else ""
+    raise RaftqError(f"{lost} lost{hint}")
+
+
+def _milliseconds(value: float | None) -> str:
+    return "-" if value is None else f"{value:,.1f}"
+
+
+def _counts(report: Report) -> Iterator[str]:
+    flows = {
+        "sent": (report.sent, report.sent_per_second),
+        "received": (report.received, report.received_per_second),
+    }
+    for name, (messages, rate) in flows.items():
+        megabytes = rate * report.workload.message_size / 1e6
+        speed = f"  {rate:,.0f} per second, {megabytes:,.1f} MB/s" if rate else ""
+        yield f"{name:<10} {messages:>12,}{speed}"
+    for name in "lost", "duplicated", "reordered":
+        yield f"{name:<10} {getattr(report, name):>12,}"
+
+
+def _latencies(report: Report) -> Iterator[str]:
+    histograms = {"to acknowledgement": report.acknowledge, "to receive": report.receive}
+    shown = {name: histogram for name, histogram in histograms.items() if histogram.count}
+    if shown:
+        yield _LATENCY_LINE.format("latency, ms", "p50", "p90", "p99", "p99.9", "max")
+        yield from (_latency_line(name, histogram) for name, histogram in shown.items())
+        yield ""
+
+
+def _latency_line(name: str, histogram: Histogram) -> str:
+    values = (_milliseconds(histogram.percentile_ms(at)) for at in PERCENTILES.values())
+    return _LATENCY_LINE.format(name, *values)
+
+
+def _conclusions(report: Report) -> Iterator[str]:
+    workload = report.workload
+    if report.kept_up and not report.lost and workload.rate is not None:
+        yield f"The cluster carried {workload.rate:,g} messages per second."
+    if not report.producers_kept_up and workload.rate is not None:
+        yield (
+            f"The load was not carried: {report.sent_per_second:,.0f} of {workload.rate:,.0f} "
+            "messages per second were acknowledged in time."
+        )
+    if report.unsent:
+        yield f"Scheduled, but never sent and so without a latency: {report.unsent:,}."
+    if report.failed:
+        yield f"Failed sends: {report.failed:,}. The first failed with {report.failure}"
+    if not report.consumers_kept_up and workload.producers:
+        yield "The consumers fell behind the producers."
+    if report.unreceived:
+        yield f"Still in the queues at the end, and not lost: {report.unreceived:,}."
+    if report.is_generator_limit:
+        yield (
+            f"The generator was the limit: it used {report.generator_share:.0%} of a core, and ran "
+            f"{report.generator_delay_ms:,.1f} ms late at p99. The cluster may do better than this."
+        )
+        yield "Use more --generators, with a producer or consumer for each, on cores that no node needs."
