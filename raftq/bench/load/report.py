@@ -85,6 +85,8 @@ class Report:
     strains: tuple[Strain, ...]
     """One for each generator."""
     timeline: tuple[Second, ...]
+    clock_error_ms: float = 0.0
+    """The most by which the clocks of two generators may have differed."""
 
     @property
     def generator_share(self) -> float:
@@ -153,6 +155,7 @@ class Report:
             "generator_was_limit": self.is_generator_limit,
             "generator_share": round(self.generator_share, 2),
             "generator_delay_p99_ms": self.generator_delay_ms,
+            "clock_error_ms": self.clock_error_ms,
             "workload": workload,
             "acknowledge_latency": self.acknowledge.row(),
             "receive_latency": self.receive.row(),

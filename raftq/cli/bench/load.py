@@ -12,9 +12,9 @@ import typer
 from raftq.bench.load import charts
 from raftq.bench.load.protocol import Target
 from raftq.bench.load.report import Report
-from raftq.bench.load.run import run_load
 from raftq.bench.load.workload import KEY_CHOICES, Workload
 from raftq.cli.bench import load_output
+from raftq.cli.bench.load_generators import Master, load_runner
 from raftq.cli.bench.reporter import interrupt_on_sigterm
 from raftq.cli.framework.declared import optional, takes
 from raftq.cli.framework.options import (
@@ -91,6 +91,7 @@ def load(
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
     secure: Secure = False,
     generators: Generators = None,
+    master: Master = None,
     plots: Plots = None,
     as_json: JsonOption = False,
     **options: Any,
@@ -104,6 +105,7 @@ def load(
         raftq bench load --message-size 1KiB --rate 20000 --producers 50 --consumers 10 --partitions 6 --seconds 60
         raftq bench load --url raftq://10.0.0.1:7400 --rate 5000 --keys 1000 --ordering key --json
         raftq bench load --backlog 1000000 --producers 0 --consumers 4 --plots charts
+        raftq bench load --url raftq://10.0.0.1:7400 --producers 200 --master spark://10.0.0.9:7077
     """
     if secure and url:
         raise typer.BadParameter("--secure starts temporary nodes; leave out --url and RAFTQ_URL")
@@ -114,10 +116,10 @@ def load(
     async def measure() -> Report:
         async with _cluster(url, timeout, secure=secure) as target:
             printer = load_output.SecondPrinter(as_json=as_json)
-            return await run_load(workload, target, generators=generators, on_second=printer)
+            return await run_load(workload, target, on_second=printer)
 
     load_output.print_cluster(url, as_json=as_json)
-    with interrupt_on_sigterm():
+    with interrupt_on_sigterm(), load_runner(workload, master, generators) as run_load:
         report = loop.run(measure())
     load_output.print_report(report, url, as_json=as_json)
     if plots is not None:

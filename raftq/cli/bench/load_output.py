@@ -136,6 +136,8 @@ def _conclusions(report: Report) -> Iterator[str]:
         yield "The consumers fell behind the producers."
     if report.unreceived:
         yield f"Still in the queues at the end, and not lost: {report.unreceived:,}."
+    if report.clock_error_ms:
+        yield f"The executors' clocks leave the latency to receive uncertain by up to {report.clock_error_ms:,g} ms."
     if report.is_generator_limit:
         yield (
             f"The generator was the limit: it used {report.generator_share:.0%} of a core, and ran "
