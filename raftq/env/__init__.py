@@ -253,6 +253,13 @@ class NameCache(Protocol):
         ...
 
 
+class ThreadTimes(NamedTuple):
+    """For how long a thread has run, and has been ready to run but waited for a core."""
+
+    running_micros: int
+    waiting_micros: int
+
+
 class ProcessInfo(Protocol):
     """What a process tells operators about itself. No decision depends on it."""
 
@@ -261,6 +268,8 @@ class ProcessInfo(Protocol):
     def pid(self) -> int: ...
 
     def resident_bytes(self) -> int: ...
+
+    def thread_times(self) -> ThreadTimes: ...
 
 
 class FileSystem(NamedTuple):

@@ -5,10 +5,12 @@ import ctypes
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable
 from importlib import import_module
 from socket import gethostname
 
+from raftq.env import ThreadTimes
 from raftq.env.threads import close_descriptor
 
 process_id = os.getpid
@@ -26,6 +28,19 @@ class RealProcessInfo:
 
     def resident_bytes(self) -> int:
         return resident_bytes()
+
+    def thread_times(self) -> ThreadTimes:
+        return thread_times()
+
+
+def thread_times() -> ThreadTimes:
+    """The times of the calling thread. Without /proc, as on macOS, no waiting is counted."""
+    try:
+        with open("/proc/thread-self/schedstat", "rb") as counters:  # noqa: PTH123
+            waiting_nanos = int(counters.read().split()[1])
+    except OSError:
+        waiting_nanos = 0
+    return ThreadTimes(time.thread_time_ns() // 1_000, waiting_nanos // 1_000)
 
 
 def resident_bytes() -> int:

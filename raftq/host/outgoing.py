@@ -44,4 +44,5 @@ class OutgoingMessages:
 
     def sync_took(self, micros: int) -> None:
         self.sync_durations.observe(micros)
+        self._delays.sync_durations.observe(micros)
         self._delays.record(self._delays.syncs, micros)

@@ -13,6 +13,7 @@ import time
 import pytest
 from cli_process import raftq
 
+from raftq.cli.bench import reporter
 from raftq.launcher.processes import Processes
 
 pytestmark = pytest.mark.cluster
@@ -72,3 +73,23 @@ def test_bench_leaves_nothing_when_it_is_ended(tmp_path):
         bench.kill()
         bench.wait()
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("variable", "is_local", "as_json", "said"),
+    [
+        ("raftq://127.0.0.1:1", True, False, "local nodes, not the cluster at RAFTQ_URL"),
+        ("raftq://127.0.0.1:1", True, True, '{"warning": "measuring temporary local nodes'),
+        ("", True, False, "temporary local nodes"),
+        ("raftq://127.0.0.1:1", False, False, ""),
+    ],
+)
+def test_a_benchmark_says_that_its_nodes_are_local(
+    monkeypatch, capsys, variable, is_local, as_json, said
+):
+    monkeypatch.setenv("RAFTQ_URL", variable)
+    monkeypatch.setattr(reporter, "print_results", print)
+    with reporter.reporting(0, as_json=as_json, is_local=is_local):
+        notice = capsys.readouterr().err
+    assert said in notice
+    assert bool(notice) == is_local

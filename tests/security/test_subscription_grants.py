@@ -27,8 +27,8 @@ VERDICTS = {
     ): "update_subscription unsubscribe purge_leases purge_queue purge_dead redrive",
     ("receive", "any"): "dead_letter_sources release_imported",
     ("manage", "any"): "holds_batch",
-    ("either", "any"): """metadata status node_memory federation federation_names queue_departure
-        list_queues queue_names queue_stats describe_queue open_session attach close_session
+    ("either", "any"): """metadata status node_memory node_usage federation federation_names
+        queue_departure list_queues queue_names queue_stats describe_queue open_session attach close_session
         subscription_filter standby_queues whoami create_token list_tokens revoke_token""",
     (
         "neither",

@@ -23,6 +23,7 @@ FOR_EVERY_USER = {
     "standby_queues",
     "status",
     "node_memory",
+    "node_usage",
     "whoami",
 }
 """They filter their response or check ownership."""

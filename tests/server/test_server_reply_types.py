@@ -118,6 +118,7 @@ async def use_queues(client):
     await call(ops.UNDELIVERED(**at, start=0))
     for partition in (0, 1):
         await call(ops.NODE_MEMORY())
+        await call(ops.NODE_USAGE())
         await call(ops.MESSAGE_STATES(name="q", subscription="other", partition=partition, start=0))
     await call(ops.OFFSETS_AT(name="q", time=1))
     await client.message_status("q", [(0, 0)])

@@ -134,7 +134,7 @@ def run(
     if ledger is not None:
         write_ledger(ledger, [])  # The clients append to it.
     total = rounds * (1 if recorded else len(names))
-    with reporting(total, as_json=as_json, path=results) as reporter:
+    with reporting(total, as_json=as_json, path=results, is_local=not url) as reporter:
         if recorded:
             options = _ReplayOptions(recorded, speed, consumers, since=since, until=until)
             _replay(reporter, options, rounds, url=url, keep=keep, master=master)

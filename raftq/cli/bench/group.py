@@ -1,11 +1,14 @@
 """Registers the subcommands of `raftq bench`."""
 
-from typing import Any
+from typing import Any, Final
 
 from typer.core import TyperGroup
 
 from raftq.cli.bench import applications, commands, compare, load, neighbours, scenarios
 from raftq.cli.framework.declared import App
+
+_USERS: Final = "Measure your load and your hardware"
+_DEVELOPERS: Final = "Scenarios for developers of raftq"
 
 
 class _RunUnlessNamed(TyperGroup):
@@ -24,18 +27,19 @@ app = App(
     rich_markup_mode="markdown",
     help="""Benchmark raftq, alone or against other brokers.
 
+    Only `load` reads RAFTQ_URL. The others start temporary local nodes, unless `run` gets --url.
     `raftq bench` and `raftq bench CASE...` mean `raftq bench run`.
     """,
 )
-app.command()(load.load)
-app.command()(commands.run)
-app.command()(commands.features)
-app.command()(scenarios.move)
-app.command()(scenarios.backup)
-app.command()(scenarios.standby)
-app.command()(scenarios.fair)
-app.command()(scenarios.ageing)
-app.command()(neighbours.neighbours)
-app.command()(applications.applications)
-app.command()(compare.queues)
-app.command()(compare.compare)
+app.command(rich_help_panel=_USERS)(load.load)
+app.command(rich_help_panel=_USERS)(commands.run)
+app.command(rich_help_panel=_USERS)(compare.compare)
+app.command(rich_help_panel=_DEVELOPERS)(commands.features)
+app.command(rich_help_panel=_DEVELOPERS)(scenarios.move)
+app.command(rich_help_panel=_DEVELOPERS)(scenarios.backup)
+app.command(rich_help_panel=_DEVELOPERS)(scenarios.standby)
+app.command(rich_help_panel=_DEVELOPERS)(scenarios.fair)
+app.command(rich_help_panel=_DEVELOPERS)(scenarios.ageing)
+app.command(rich_help_panel=_DEVELOPERS)(neighbours.neighbours)
+app.command(rich_help_panel=_DEVELOPERS)(applications.applications)
+app.command(rich_help_panel=_DEVELOPERS)(compare.queues)

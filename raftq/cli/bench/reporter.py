@@ -12,8 +12,9 @@ from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 from raftq.bench.results import Row, append_rows
 from raftq.cli.bench.tables import print_results
-from raftq.cli.framework.output import print_json
+from raftq.cli.framework.output import print_json, print_note, print_warning
 from raftq.cli.framework.progress import transient_bars
+from raftq.client.transport.url import VARIABLE as URL_VARIABLE
 from raftq.env import loop
 from raftq.env.signals import exit_after
 
@@ -62,10 +63,14 @@ class BenchReporter:
 
 
 @contextmanager
-def reporting(total: int, *, as_json: bool, path: Path | None = None) -> Iterator[BenchReporter]:
+def reporting(
+    total: int, *, as_json: bool, path: Path | None = None, is_local: bool = True
+) -> Iterator[BenchReporter]:
     """Report `total` rows. Without `as_json`, their tables are printed at the end of the block."""
     if path is not None:
         path.touch()  # Fail now, not after minutes.
+    if is_local:
+        _note_local_nodes(as_json=as_json)
     columns = TextColumn("{task.description}"), TextColumn("{task.completed}/{task.total}")
     progress = transient_bars(SpinnerColumn(), *columns, TimeElapsedColumn())
     with interrupt_on_sigterm(), progress:
@@ -73,6 +78,18 @@ def reporting(total: int, *, as_json: bool, path: Path | None = None) -> Iterato
         yield reporter
     if not as_json:
         print_results(reporter.rows)
+
+
+def _note_local_nodes(*, as_json: bool) -> None:
+    """Say that the figures are not those of the user's cluster."""
+    if os.environ.get(URL_VARIABLE):
+        print_warning(
+            f"measuring temporary local nodes, not the cluster at {URL_VARIABLE}; "
+            "`raftq bench load` measures that one",
+            as_json=as_json,
+        )
+    elif not as_json:
+        print_note("Measuring temporary local nodes. `raftq bench load --url` measures a cluster.")
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from raftq.env.pauses import OwnPauses, Pauses
 from raftq.host.delays.samples import DelaySamples
 from raftq.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.limits import DELAY_MEASURED_MICROS_MAX, SECOND, SLOW_MICROS
+from raftq.observability.histogram import Histogram
 
 REVIEW_MICROS: Final = 250_000
 """How often old measurements are dropped. The lateness of this timer shows a starved process."""
@@ -79,6 +80,8 @@ class DelayMonitor:
         self.slowdown = tuning.slowdown
         self.pauses = OwnPauses()
         self.syncs = DelaySamples()
+        self.sync_durations = Histogram()
+        """The syncs of all groups since the node started."""
         self.commits = DelaySamples()
         """The latencies of this node's proposals, and of its requests whose responses came too late."""
         self.links: dict[str, LinkDelays] = {}

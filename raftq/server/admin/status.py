@@ -6,6 +6,7 @@ from itertools import islice
 from typing import Final
 
 from raftq import levels
+from raftq.env import ProcessInfo
 from raftq.errors import Busy, RaftqError
 from raftq.host import Group, Member
 from raftq.host.alarms import full_text
@@ -13,6 +14,7 @@ from raftq.ids import METADATA_GROUP, GroupId, Micros
 from raftq.limits import MAX_ANSWER_BYTES
 from raftq.metadata import Group as GroupRecord
 from raftq.metadata import MetadataMachine
+from raftq.observability.histogram import BOUNDS_MICROS
 from raftq.server.admin.paging import DEAD_GROUP_QUEUES, PAGE_GROUPS
 from raftq.server.admin.partition_moves import move_map
 from raftq.server.admin.queue_names import count_visible
@@ -218,11 +220,32 @@ class StatusOperations:
             "state": _NODE_STATES[node.departure] if node else "joining",
         }
 
+    async def _node_statuses(self, call: ServerCall) -> dict[str, ops.Status]:
+        """The status of each node that responds, without its groups."""
+        nodes = [self._context.config.name, *self._context.host.links.up()]
+        return await call.cluster.responding(nodes, ops.STATUS(after=ops.U32_MAX))
+
+    def _usage(self, process: ProcessInfo) -> ops.NodeUsage:
+        times = process.thread_times()
+        counts = self._context.host.delays.sync_durations.counts
+        return {
+            "at_us": self._context.environment.clock.monotonic(),
+            "running_us": times.running_micros,
+            "waiting_us": times.waiting_micros,
+            "syncs": list(zip((0, *BOUNDS_MICROS), counts, strict=True)),
+        }
+
+    @serves(ops.NODE_USAGE)
+    async def _node_usage(self, call: ServerCall, _fields: ops.Empty) -> ops.ClusterUsage:
+        statuses = await self._node_statuses(call)
+        usage = {name: status["usage"] for name, status in statuses.items() if "usage" in status}
+        if (process := self._context.environment.process) is not None:
+            usage[self._context.config.name] = self._usage(process)
+        return {"nodes": usage}
+
     @serves(ops.NODE_MEMORY)
     async def _node_memory(self, call: ServerCall, _fields: ops.Empty) -> ops.NodeMemory:
-        nodes = [self._context.config.name, *self._context.host.links.up()]
-        without_groups = ops.STATUS(after=ops.U32_MAX)
-        statuses = await call.cluster.responding(nodes, without_groups)
+        statuses = await self._node_statuses(call)
         sizes = {name: status.get("resident_bytes") for name, status in statuses.items()}
         return {"resident_bytes": {name: size for name, size in sizes.items() if size is not None}}
 
@@ -286,6 +309,8 @@ class StatusOperations:
             status["facts"] = self._facts()
         if (process := context.environment.process) is not None:
             status["resident_bytes"] = process.resident_bytes()
+            if request.is_internal:
+                status["usage"] = self._usage(process)
         if machine is not None and levels.PARTITION_MOVES.at(machine.level):
             status["partition_moves"] = _unfinished_moves(machine, request)
             status["rebalancing"] = machine.settings.rebalancing

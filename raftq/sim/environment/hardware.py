@@ -9,7 +9,7 @@ Rules
 
 from dataclasses import dataclass
 
-from raftq.env import Environment, FileSystem, ambient
+from raftq.env import Environment, FileSystem, ThreadTimes, ambient
 from raftq.ids import Micros
 from raftq.sim.environment.clock import RATE_ONE, SimClock
 from raftq.sim.environment.disk import SimDisk
@@ -134,3 +134,6 @@ class SimProcessInfo:
 
     def resident_bytes(self) -> int:
         return 0
+
+    def thread_times(self) -> ThreadTimes:
+        return ThreadTimes(0, 0)

@@ -196,8 +196,21 @@ class Slow(TypedDict):
     text: str
 
 
+class NodeUsage(TypedDict):
+    """Totals since a node started, at the time `at_us` of its own clock.
+
+    Its event loop has run for `running_us`, and waited for a core for `waiting_us`. Each pair in
+    `syncs` is a duration in microseconds, and the number of syncs above it and up to the next.
+    """
+
+    at_us: int
+    running_us: int
+    waiting_us: int
+    syncs: list[Annotated[tuple[int, int], "duration_us, count"]]
+
+
 class Status(TypedDict):
-    """The cluster as one node sees it. `cluster` is empty until the node has joined one. Only other nodes get `facts`."""
+    """The cluster as one node sees it. `cluster` is empty until the node has joined one. Only nodes get `facts` and `usage`."""
 
     cluster: str
     node: str
@@ -227,6 +240,7 @@ class Status(TypedDict):
     next: NotRequired[int | None]
     resident_bytes: NotRequired[int]
     facts: NotRequired[NodeFacts]
+    usage: NotRequired[NodeUsage]
 
 
 STATUS = Operation("status", PageRequest, Status, "authenticated")
@@ -236,6 +250,10 @@ STATUS = Operation("status", PageRequest, Status, "authenticated")
 NodeMemory = TypedDict("NodeMemory", {"resident_bytes": dict[str, int]})
 NODE_MEMORY = Operation("node_memory", Empty, NodeMemory, "authenticated")
 """The resident memory of each node that responds, and has it in its `status`."""
+
+ClusterUsage = TypedDict("ClusterUsage", {"nodes": dict[str, NodeUsage]})
+NODE_USAGE = Operation("node_usage", Empty, ClusterUsage, "authenticated")
+"""How busy the core and the disk of each responding node have been. Older nodes are left out."""
 
 Digest = TypedDict("Digest", {"applied_index": int, "digest": bytes, "chain": bytes})
 DIGEST = Operation("digest", GroupRequest, Digest, "audit", audit="denials")
