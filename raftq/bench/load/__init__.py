@@ -4,6 +4,7 @@ A coordinator creates the queues, and divides the producers and consumers among 
 It polls them for their figures, and compares their ledgers at the end.
 
     workload                what to run, and which loads are impossible
+    workload_file           the workload files of the OpenMessaging Benchmark
     run, queues             the coordinator, and the queues that it creates and deletes
     protocol, processes     what it exchanges with generators, and how local ones start
     generator               one process's share of the work
@@ -12,4 +13,6 @@ It polls them for their figures, and compares their ledgers at the end.
     meter, histogram        what a generator measures
     ledger                  which messages were lost, duplicated or reordered
     report, charts          the merged figures
+    find_rate, rate_search  the search for the highest rate, and the rates that it tries
+    bottleneck              what limited that rate
 """

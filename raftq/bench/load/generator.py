@@ -47,7 +47,10 @@ class _Generator:
         self._workload = workload
         self._meter = meter
         self._bodies = Bodies(
-            workload.message_size, payload=workload.payload, random_share=workload.random_share
+            workload.message_size,
+            payload=workload.payload,
+            random_share=workload.random_share,
+            body_pool=workload.body_pool,
         )
         self._clients: dict[int, AsyncClient] = {}
         self._open_clients = AsyncExitStack()

@@ -21,7 +21,7 @@ from raftq.limits import (
 KEY_CHOICES: Final = ("round-robin", "random")
 
 _SECONDS_MAX: Final = 86_400
-_RANGES: Final = {
+RANGES: Final = {
     "message_size": (STAMP_BYTES, MAX_MESSAGE_BYTES),
     "rate": (0.001, 1_000_000_000),
     "producers": (0, MAX_SESSIONS),
@@ -35,6 +35,7 @@ _RANGES: Final = {
     "batch": (1, MAX_BATCH_MESSAGES),
     "prefetch": (0, MAX_RECEIVE_MESSAGES),
     "random_share": (0, 1),
+    "body_pool": (1, 1_000_000),
     "warm_up": (0, _SECONDS_MAX),
     "seconds": (0.2, _SECONDS_MAX),
 }
@@ -77,6 +78,8 @@ class Workload:
     """Repeated or cut to fill each body, in place of random bytes."""
     random_share: float = 1.0
     """The part of each body that is random. The rest is zeros."""
+    body_pool: int | None = None
+    """The most different contents of random bodies."""
     queue_options: Mapping[str, Any] = field(default_factory=dict)
     """Arguments of `create_queue`."""
     warm_up: float = 0.0
@@ -126,7 +129,7 @@ def _flag(name: str) -> str:
 
 
 def _check_ranges(workload: Workload) -> None:
-    for name, (low, high) in _RANGES.items():
+    for name, (low, high) in RANGES.items():
         value = getattr(workload, name)
         if value is not None and not low <= value <= high:
             raise InvalidArgument(f"{_flag(name)} must be {low:,} to {high:,}, not {value!r:.40}")

@@ -4,22 +4,26 @@ import secrets
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
 from raftq.bench.load import charts
+from raftq.bench.load.find_rate import WARM_UP_SECONDS, FoundRate, RateGoal, find_rate
 from raftq.bench.load.protocol import Target
 from raftq.bench.load.report import Report
 from raftq.bench.load.workload import KEY_CHOICES, Workload
-from raftq.cli.bench import load_output
+from raftq.bench.load.workload_file import read_workload
+from raftq.cli.bench import load_output, rate_output
 from raftq.cli.bench.load_generators import Master, load_runner
 from raftq.cli.bench.reporter import interrupt_on_sigterm
 from raftq.cli.framework.declared import optional, takes
 from raftq.cli.framework.options import (
     DIRECTORY,
     DURATION,
+    FILE,
     SIZE,
     JsonOption,
     OptionalUrlOption,
@@ -60,6 +64,11 @@ _WORKLOAD_FLAGS: Final = {
     ),
     "batch": _option(int, "Messages in each call of a producer. Default: 1."),
     "prefetch": _option(int, "Most unacknowledged messages of a consumer. Default: automatic."),
+    "random_share": _option(
+        float,
+        "The part of each body that is random; the rest is zeros. Default: 1.",
+        metavar="SHARE",
+    ),
     "warm_up": _option(float, "Run the load this long before measuring.", **DURATION),
     "seconds": _option(float, "How long to measure. Default: 10 seconds.", **DURATION),
 }
@@ -83,12 +92,36 @@ Plots = Annotated[
 Secure = Annotated[
     bool, typer.Option("--secure", help="Start the temporary nodes with TLS and users.")
 ]
+WorkloadFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--workload",
+        **FILE,
+        help="A workload file of the OpenMessaging Benchmark, which options override. "
+        "Needs the extra `bench`.",
+    ),
+]
+FindRate = Annotated[
+    bool,
+    typer.Option(
+        "--find-rate",
+        help="Find the highest rate with no growing backlog, and what limits it. "
+        "Each trial lasts --seconds, and the first has --rate, or 1000.",
+    ),
+]
+P99 = Annotated[
+    float | None,
+    typer.Option("--p99", **DURATION, help="With --find-rate: the latency to hold, like 20ms."),
+]
 
 
 @takes(_WORKLOAD_FLAGS | _QUEUE_FLAGS)
 def load(
     url: OptionalUrlOption = None,
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
+    workload_file: WorkloadFile = None,
+    seeks_rate: FindRate = False,
+    p99: P99 = None,
     secure: Secure = False,
     generators: Generators = None,
     master: Master = None,
@@ -105,11 +138,16 @@ def load(
         raftq bench load --message-size 1KiB --rate 20000 --producers 50 --consumers 10 --partitions 6 --seconds 60
         raftq bench load --url raftq://10.0.0.1:7400 --rate 5000 --keys 1000 --ordering key --json
         raftq bench load --backlog 1000000 --producers 0 --consumers 4 --plots charts
+        raftq bench load --find-rate --p99 20ms --producers 50 --consumers 10 --partitions 6
+        raftq bench load --workload workload.yaml --rate 5000 --seconds 60
         raftq bench load --url raftq://10.0.0.1:7400 --producers 200 --master spark://10.0.0.9:7077
     """
     if secure and url:
         raise typer.BadParameter("--secure starts temporary nodes; leave out --url and RAFTQ_URL")
-    workload = _workload(options)
+    try:
+        workload, goal = _plan(options, workload_file, seeks_rate=seeks_rate, p99=p99)
+    except InvalidArgument as error:
+        raise typer.BadParameter(str(error)) from error
     if plots is not None:
         charts.prepare(plots)
 
@@ -118,24 +156,45 @@ def load(
             printer = load_output.SecondPrinter(as_json=as_json)
             return await run_load(workload, target, on_second=printer)
 
+    async def search(goal: RateGoal) -> FoundRate:
+        async with _cluster(url, timeout, secure=secure) as target:
+            rate_output.print_goal(goal, as_json=as_json)
+            printer = partial(rate_output.print_trial, as_json=as_json)
+            return await find_rate(goal, target, run_load, printer)
+
     load_output.print_cluster(url, as_json=as_json)
     with interrupt_on_sigterm(), load_runner(workload, master, generators) as run_load:
-        report = loop.run(measure())
-    load_output.print_report(report, url, as_json=as_json)
+        result = loop.run(measure()) if goal is None else loop.run(search(goal))
+    if isinstance(result, FoundRate):
+        rate_output.print_found(result, url, as_json=as_json)
+        report = result.report
+    else:
+        load_output.print_report(result, url, as_json=as_json)
+        report = result
     if plots is not None:
         load_output.print_charts(charts.draw(report, plots), as_json=as_json)
     load_output.fail_on_loss(report)
+    if isinstance(result, FoundRate):
+        rate_output.fail_without_rate(result)
 
 
-def _workload(options: dict[str, Any]) -> Workload:
-    given = {name: options[name] for name in _WORKLOAD_FLAGS if options[name] is not None}
-    try:
-        if "rate" in given:
-            given["rate"] = float(parse_rate(given["rate"], "--rate"))
-        for_queues = queue_options.given({name: options[name] for name in _QUEUE_FLAGS})
-        return Workload(**given, queue_options=for_queues)
-    except InvalidArgument as error:
-        raise typer.BadParameter(str(error)) from error
+def _plan(
+    options: dict[str, Any], file: Path | None, *, seeks_rate: bool, p99: float | None
+) -> tuple[Workload, RateGoal | None]:
+    """Return the workload, and the goal if its rate is to be found. Raises: InvalidArgument."""
+    fields = {name: options[name] for name in _WORKLOAD_FLAGS if options[name] is not None}
+    if "rate" in fields:
+        fields["rate"] = float(parse_rate(fields["rate"], "--rate"))
+    fields["queue_options"] = queue_options.given({name: options[name] for name in _QUEUE_FLAGS})
+    if file is not None:
+        fields, file_seeks_rate = read_workload(file, fields)
+        seeks_rate = seeks_rate or file_seeks_rate
+    if seeks_rate:
+        goal = RateGoal(Workload(**{"warm_up": WARM_UP_SECONDS} | fields), p99)
+        return goal.workload, goal
+    if p99 is not None:
+        raise InvalidArgument("--p99 needs --find-rate")
+    return Workload(**fields), None
 
 
 @asynccontextmanager

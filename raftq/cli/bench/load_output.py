@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from raftq.bench.load.histogram import PERCENTILES, Histogram
 from raftq.bench.load.report import Report, Second
@@ -19,7 +19,7 @@ _SECOND_HEADINGS: Final = (
 _LATENCY_LINE: Final = "{:<20}" + " {:>9}" * len(PERCENTILES)
 
 
-def _printer(*, as_json: bool) -> Callable[[str], None]:
+def printer(*, as_json: bool) -> Callable[[str], None]:
     """With --json, standard output has only the report."""
     return print_note if as_json else print_text
 
@@ -30,14 +30,14 @@ def _public_url(url: str | None) -> str | None:
 
 def print_cluster(url: str | None, *, as_json: bool) -> None:
     local = "three temporary local nodes; for your cluster, give --url or set RAFTQ_URL"
-    _printer(as_json=as_json)(f"Measuring {_public_url(url) or local}")
+    printer(as_json=as_json)(f"Measuring {_public_url(url) or local}")
 
 
 class SecondPrinter:
     """Prints a line for each second, below a line of headings."""
 
     def __init__(self, *, as_json: bool) -> None:
-        self._print = _printer(as_json=as_json)
+        self._print = printer(as_json=as_json)
         self._has_headings = False
 
     def __call__(self, second: Second) -> None:
@@ -50,23 +50,33 @@ class SecondPrinter:
             f"{second.sent / second.seconds:,.0f}",
             f"{second.received / second.seconds:,.0f}",
             f"{second.backlog:,}",
-            _milliseconds(second.acknowledge_p99_ms),
-            _milliseconds(second.receive_p99_ms),
+            milliseconds(second.acknowledge_p99_ms),
+            milliseconds(second.receive_p99_ms),
         )
         self._print(line + (f"  {second.failed:,} failed" if second.failed else ""))
 
 
 def print_report(report: Report, url: str | None, *, as_json: bool) -> None:
     if as_json:
-        print_json({"url": _public_url(url), "local": url is None} | report.row())
+        print_json(report_row(report, url))
         return
-    for line in ("", *_counts(report), "", *_latencies(report), *_conclusions(report)):
+    print_figures(report)
+    for line in _conclusions(report):
+        print_text(line)
+
+
+def report_row(report: Report, url: str | None) -> dict[str, Any]:
+    return {"url": _public_url(url), "local": url is None} | report.row()
+
+
+def print_figures(report: Report) -> None:
+    for line in ("", *_counts(report), "", *_latencies(report)):
         print_text(line)
 
 
 def print_charts(paths: Sequence[Path], *, as_json: bool) -> None:
     for path in paths:
-        _printer(as_json=as_json)(f"wrote {path}")
+        printer(as_json=as_json)(f"wrote {path}")
 
 
 def fail_on_loss(report: Report) -> None:
@@ -88,7 +98,7 @@ def fail_on_loss(report: Report) -> None:
     raise RaftqError(f"{lost} lost{hint}")
 
 
-def _milliseconds(value: float | None) -> str:
+def milliseconds(value: float | None) -> str:
     return "-" if value is None else f"{value:,.1f}"
 
 
@@ -115,7 +125,7 @@ def _latencies(report: Report) -> Iterator[str]:
 
 
 def _latency_line(name: str, histogram: Histogram) -> str:
-    values = (_milliseconds(histogram.percentile_ms(at)) for at in PERCENTILES.values())
+    values = (milliseconds(histogram.percentile_ms(at)) for at in PERCENTILES.values())
     return _LATENCY_LINE.format(name, *values)
 
 
