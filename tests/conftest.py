@@ -15,14 +15,13 @@ import pytest
 import typer.main
 import typer.testing
 from support import clean_start, collecting, default_run, scenarios, seeds, spark_workers, timings
+from support.affected.plugin import AffectedOnly
 
 from raftq.env.loop import loop_factory
 from raftq.spark.java import SparkUnavailableError
 from raftq.spark.session import session
 
 RUNS = ("quick", "default", "all")
-NOT_QUICK = ("spark", "cluster", "simulation")
-"""The markers of the tests that `--quick` leaves out of the default run."""
 UNLISTED = timings.Time(cpu=0.01, wall=0.02)
 
 
@@ -34,6 +33,13 @@ def pytest_addoption(parser):
         parser.addoption(
             f"--{name}", dest="run", action="store_const", const=name, help="see tools/test --help"
         )
+    parser.addoption(
+        "--changed",
+        nargs="?",
+        const="HEAD",
+        metavar="BASE",
+        help="run only what the uncommitted changes, and the commits since BASE, can affect",
+    )
     parser.addoption(
         "--seed-offset", type=int, default=0, metavar="N", help="add N to every seed of the tests"
     )
@@ -52,6 +58,11 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     config.pluginmanager.register(collecting)
     config.addinivalue_line("markers", "together(name): tests with one name share a worker")
+    config.addinivalue_line(
+        "markers", "end_to_end(*ids): the default run includes this scenario, or these cases of it"
+    )
+    if (base := config.getoption("changed")) is not None:
+        config.pluginmanager.register(AffectedOnly(config, base))
     if config.getoption("record_times"):
         config.pluginmanager.register(timings.Recorder())
     if offset := config.getoption("seed_offset"):
@@ -68,10 +79,7 @@ def pytest_report_header(config):
 @pytest.hookimpl(wrapper=True)
 def pytest_collection(session):
     """Hide the imported modules from the garbage collector; scanning them took a seventh of the time."""
-    config = session.config
-    clean_start.reset(config)
-    if config.getoption("run") in ("quick", "default"):
-        default_run.narrow(config)
+    clean_start.reset(session.config)
     gc.disable()
     try:
         return (yield)
@@ -92,13 +100,17 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.together("s3"))
     times = timings.load()
     left_out = outside_quick(config, items) | outside_half(config, items)
-    left_out |= outside_scenarios(config, items)
+    left_out |= outside_scenarios(config, items) | outside_default(config, items, times)
+    deselect(config, items, left_out)
     workers = getattr(config, "workerinput", {}).get("workercount", 1)
-    assign_workers([item for item in items if item not in left_out], times, workers)
+    assign_workers(items, times, workers)
     # JVM tests are the longest. Started last, they would leave the other workers idle.
     items.sort(key=lambda item: not item.get_closest_marker("spark"))
     yield  # pytest applies -m and -k here.
-    left_out |= outside_sample(config, [item for item in items if item not in left_out])
+    deselect(config, items, outside_sample(config, items))
+
+
+def deselect(config, items, left_out):
     dropped = [item for item in items if item in left_out]
     items[:] = [item for item in items if item not in left_out]
     config.hook.pytest_deselected(items=dropped)
@@ -112,10 +124,16 @@ def keys_of(item):
     return {timings.key_of_test(item), *timings.shared_fixtures(item)}
 
 
+def outside_default(config, items, times):
+    if not default_run.applies(config):
+        return set()
+    return {item for item in items if not default_run.includes(item, times)}
+
+
 def outside_quick(config, items):
     if config.getoption("run") != "quick":
         return set()
-    return {item for item in items if any(map(item.get_closest_marker, NOT_QUICK))}
+    return {item for item in items if any(map(item.get_closest_marker, default_run.NOT_QUICK))}
 
 
 def outside_half(config, items):
@@ -198,17 +216,25 @@ def assign_workers(items, times, workers):
     for unit in sorted(units, key=lambda unit: (-seconds[unit], unit)):
         worker = loads.index(min(loads))
         loads[worker] += seconds[unit]
+        group = pytest.mark.xdist_group(f"worker{worker}")
         for item in units[unit]:
-            item.add_marker(pytest.mark.xdist_group(f"worker{worker}"))
+            item.add_marker(group)
 
 
 def pytest_terminal_summary(terminalreporter, config):
     run = config.getoption("run")
     if run == "all":
         terminalreporter.write_line("tools/soak --tests runs the long campaigns.")
-    elif run:
+    elif default_run.applies(config):
+        passed = terminalreporter.getreports("passed")
+        if slow := default_run.slow_without_a_time(passed, timings.load()):
+            terminalreporter.write_line(
+                f"Slow tests that ran because they have no recorded time: {len(slow)}."
+                " tools/test --default --record-times records it."
+            )
         terminalreporter.write_line(
-            "tests/default.txt lists the default run. tools/test --all runs the other tests too."
+            "The default run has the cheap tests and a few scenarios."
+            " tools/test --changed runs all that your changes can affect."
         )
 
 

@@ -36,6 +36,7 @@ def check(*arguments):
         "docs",
     ],
 )
+@pytest.mark.end_to_end("format", "lint")
 def test_the_tree_passes(verb):
     code, report = check(verb)
     assert code == 0, report

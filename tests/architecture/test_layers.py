@@ -151,6 +151,7 @@ def violations():
     return check
 
 
+@pytest.mark.end_to_end
 def test_the_tree_keeps_every_contract():
     command = [Path(sys.executable).with_name("lint-imports"), "--no-logo", "--no-cache"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

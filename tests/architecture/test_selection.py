@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support import default_run
+from scratch_repository import commit_all
 
 ROOT = Path(__file__).resolve().parents[2]
 SAMPLE = """
@@ -33,16 +33,21 @@ def test_new(seed): pass
 @pytest.mark.parametrize("kind", ["b"])
 def test_matrix(kind, size): pass
 """
-LIST = """
-# A comment.
-test_a.py::test_cheap
-test_a.py::test_cluster
-test_a.py::test_new
+MARKED = """
+import pytest
 
-test_b.py
+@pytest.mark.end_to_end
+@pytest.mark.cluster
+def test_scenario(): pass
+
+@pytest.mark.end_to_end("a")
+@pytest.mark.parametrize("case", "ab")
+def test_cases(case): pass
+
+def test_waits(): pass
 """
 TIMES = {
-    "test_cheap": {"": [1, 1]},
+    "test_cheap": {"": [0.05, 0.1]},
     "test_costly": {"": [90, 90]},
     "fixture server": {"": [90, 90]},
 }
@@ -63,41 +68,36 @@ def run_pytest(folder, *options):
     return subprocess.check_output(command, cwd=folder, text=True)
 
 
-def test_every_line_of_the_list_selects_a_test():
-    """CI runs `--all`, and would not notice a listed test that was renamed or marked `soak`."""
-    pytest.importorskip("pyspark", reason="the list has tests that need the spark extra")
-    command = [sys.executable, "-m", "pytest", "--default", "--collect-only", "-q"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr + done.stdout[-2000:]
-    names = [entry.removeprefix(f"{ROOT}/") for entry in default_run.entries()]
-    assert [name for name in names if name not in done.stdout] == []
-    for file in default_run.excluded_files():
-        assert file.exists()
-        assert f"/{file.name}::" not in done.stdout
-
-
 @pytest.mark.parametrize(
     ("options", "passed"),
     [
-        ("--quick", "cheap new[1] listed"),
-        ("--default -n 1", "cheap cluster new[1] listed"),
-        ("--quick tests/test_a.py tests/test_c.py", "cheap costly served new[1] unlisted"),
-        ("--all", "cheap costly served cluster new[1] listed unlisted"),
+        ("--quick", "cheap new[1] cases[a]"),
+        ("--default -n 1", "cheap new[1] scenario cases[a]"),
+        ("--quick tests/test_a.py", "cheap costly served new[1]"),
+        ("--all", "cheap costly served cluster new[1] scenario cases[a] cases[b] waits"),
     ],
     ids=["quick", "default", "paths", "all"],
 )
-def test_a_run_collects_only_what_is_listed(tmp_path, options, passed):
-    files = {
-        "test_a.py": SAMPLE,
-        "test_b.py": "def test_listed(): pass",
-        "test_c.py": "open('imported', 'w').close()\ndef test_unlisted(): pass",
-        "default.txt": LIST,
+def test_the_default_run_takes_cheap_tests_new_tests_and_scenarios(tmp_path, options, passed):
+    times = {
+        "test_a.py": TIMES,
+        "test_b.py": {"test_cases": {"[a]": [9, 9], "[b]": [9, 9]}, "test_waits": {"": [0, 9]}},
     }
-    write_project(tmp_path, files, {})
+    write_project(tmp_path, {"test_a.py": SAMPLE, "test_b.py": MARKED}, times)
     output = run_pytest(tmp_path, "-rp", *options.split())
     assert re.findall(r"PASSED .*::test_(\S+)", output) == passed.split()
-    assert (tmp_path / "imported").exists() == ("unlisted" in passed)
     assert f"{len(passed.split())} passed" in output.splitlines()[-1]
+
+
+def test_a_slow_new_test_runs_until_its_time_is_recorded_wherever_it_moves(tmp_path):
+    slow = "import time\ndef test_slow(): time.sleep(1.1)"
+    write_project(tmp_path, {"test_a.py": slow, "test_b.py": "def test_other(): pass"}, {})
+    output = run_pytest(tmp_path, "--default", "-k", "slow")
+    assert "ran because they have no recorded time: 1." in output
+    run_pytest(tmp_path, "--default", "--record-times", "-k", "slow")
+    (tmp_path / "tests/moved").mkdir()
+    (tmp_path / "tests/test_a.py").rename(tmp_path / "tests/moved/test_a.py")
+    assert "1 passed, 1 deselected" in run_pytest(tmp_path, "--default")
 
 
 def test_the_scenarios_try_each_test_and_named_value_that_ci_does_not(tmp_path):
@@ -187,7 +187,7 @@ def test_served(server): pass
 def test_cheap(): burn()
 def test_costly(): pytest.skip()
 """
-    write_project(tmp_path, {"test_a.py": sample}, {"tests/test_a.py": TIMES, "gone.py": TIMES})
+    write_project(tmp_path, {"test_a.py": sample}, {"test_a.py": TIMES, "gone.py": TIMES})
     run_pytest(tmp_path, "--record-times", "-n", "1", "--dist", "loadgroup")
     [stored] = json.loads((tmp_path / "tests/timings.json").read_text()).values()
     cpu = {name: cases[""][0] for name, cases in stored.items()}
@@ -198,7 +198,7 @@ def test_costly(): pytest.skip()
 
 def test_recorded_times_alone_decide_which_files_share_a_worker(tmp_path):
     files = {f"test_{name}.py": "def test_costly(): pass" for name in "abcd"}
-    write_project(tmp_path, files, {"tests/test_c.py": TIMES})
+    write_project(tmp_path, files, {"test_c.py": TIMES})
     output = run_pytest(tmp_path, "-n", "2", "--dist", "loadgroup", "-v")
     workers = {name: worker for worker, name in re.findall(r"(gw\d).*PASSED.*test_(\w).py", output)}
     assert workers["a"] == workers["b"] == workers["d"] != workers["c"]
@@ -219,3 +219,23 @@ def test_later(caplog):
     pytest.importorskip("pyspark", reason="needs the spark extra")
     write_project(tmp_path, {"test_sample.py": sample}, {})
     assert "2 passed" in run_pytest(tmp_path)
+
+
+def test_changed_runs_what_the_work_since_a_base_can_affect(tmp_path):
+    files = {f"test_{name}.py": f"def test_{name}(): pass" for name in ("old", "committed")}
+    write_project(tmp_path, files, {})
+    shutil.copy(ROOT / ".gitignore", tmp_path)
+    commit_all(tmp_path)
+    nothing = run_pytest(tmp_path, "--changed", "-n", "1").splitlines()
+    assert nothing[-2] == "The changes affect no test."
+    assert "no tests ran" in nothing[-1]
+
+    (tmp_path / "tests/test_committed.py").write_text("def test_committed(): assert True")
+    commit_all(tmp_path)
+    (tmp_path / "tests/test_untracked.py").write_text("def test_untracked(): pass")
+    output = run_pytest(tmp_path, "-rp", "--changed", "HEAD~", "-n", "1")
+    assert re.findall(r"PASSED .*::test_(\S+)", output) == ["committed", "untracked"]
+
+    with pytest.raises(subprocess.CalledProcessError) as refusal:
+        run_pytest(tmp_path, "--changed", "misspelt")
+    assert refusal.value.returncode == pytest.ExitCode.USAGE_ERROR

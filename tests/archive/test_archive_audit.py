@@ -74,6 +74,7 @@ def test_naming_the_audits_of_an_earlier_release_still_proves_the_span(store):
     assert audit(store, only=[*named[1:], "balance", "rules"]).proven == []
 
 
+@pytest.mark.end_to_end
 def test_saved_results_hide_no_removed_or_altered_file(store):
     names = store.files.keys() - {HEAD, NEWEST_PRUNE}
     assert audit(store).verdict == "passed"

@@ -35,6 +35,7 @@ def node():
 @pytest.mark.parametrize(
     "seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 30))]
 )
+@pytest.mark.end_to_end
 def test_a_restored_queue_behaves_like_its_twin(node, seed):
     """At the cut, the twin that stays requeues what it holds and reopens its producer."""
     random = Random(seed)

@@ -19,6 +19,7 @@ from raftq.launcher.processes import Processes
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.end_to_end
 def test_bench_leaves_a_cluster_as_it_was(tmp_path):
     async def main():
         async with Processes(1, data=tmp_path / "data") as processes, processes.client() as client:

@@ -72,6 +72,7 @@ async def run_kills(directory, *, seed, kills):
 
 @pytest.mark.campaign("kills")
 @pytest.mark.parametrize("kills", [3, 8])
+@pytest.mark.end_to_end
 def test_killed_nodes_lose_and_double_nothing(tmp_path, kills):
     gaps = asyncio.run(run_kills(tmp_path, seed=1, kills=kills))
     assert len(gaps) == kills

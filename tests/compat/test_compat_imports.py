@@ -28,6 +28,7 @@ def chosen(paths, of_spark):
 
 
 @pytest.mark.parametrize("of_spark", [False, True])
+@pytest.mark.end_to_end
 def test_every_path_that_a_release_offered_imports(of_spark):
     _comment, *paths = (HERE / "offered_paths.txt").read_text().splitlines()
     for library in () if of_spark else ("django", "eventsourcing", "kombu"):

@@ -39,6 +39,7 @@ def events(tmp_path):
 
 
 @on_pools(default=["prefork"])
+@pytest.mark.end_to_end
 def test_no_task_is_lost_when_a_worker_and_the_leader_are_killed(
     app, worker, events, raftq_cluster, raftq_client, tmp_path, pool
 ):

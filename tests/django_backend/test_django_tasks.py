@@ -86,6 +86,7 @@ def finished(result):
 @pytest.mark.parametrize(
     "enqueue", [ship.enqueue, async_to_sync(ship.aenqueue)], ids=["sync", "async"]
 )
+@pytest.mark.end_to_end
 def test_a_task_is_sent_at_the_commit(configured, client, queue, using, enqueue):
     seen = []
     with (

@@ -140,6 +140,7 @@ def follow_the_tutorial_up_to_the_audit(terminals):
     stop_cluster()
 
 
+@pytest.mark.end_to_end
 def test_the_tutorial(terminals):
     follow_the_tutorial_up_to_the_audit(terminals)
 

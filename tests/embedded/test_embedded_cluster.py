@@ -102,6 +102,7 @@ def test_a_directory_that_cannot_be_made_is_named(tmp_path):
     asyncio.run(main())
 
 
+@pytest.mark.end_to_end
 def test_a_cluster_serves_while_a_node_is_away(tmp_path):
     async def main():
         async with Cluster(3, data=tmp_path) as cluster, cluster.client() as client:

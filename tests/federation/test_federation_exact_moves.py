@@ -112,6 +112,7 @@ async def phase(client):
 
 
 @simulated
+@pytest.mark.end_to_end
 async def test_messages_in_flight_are_settled_in_the_new_cluster(world, client):
     await client.create_queue("q", clusters=["a"], partitions=2, visibility_timeout=20)
     await client.send_many("q", numbered(8), keys=numbered(8))

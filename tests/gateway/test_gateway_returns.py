@@ -61,6 +61,7 @@ async def retry(client):
     return mending.changed
 
 
+@pytest.mark.end_to_end
 def test_a_retried_job_returns_to_its_subscription_each_time_that_it_dies():
     async def scenario(gateway):
         client = await topic(gateway, dedup_window=600, message_ttl=60)

@@ -209,6 +209,7 @@ def simulate(seed):
 
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(1, 21))
+@pytest.mark.end_to_end
 def test_an_acknowledged_job_has_its_result(seed):
     simulate(seed)
 

@@ -56,6 +56,7 @@ async def exchange(address, request, context):
 
 
 @pytest.mark.parametrize("run", [asyncio.run, loop.run], ids=["asyncio", "uvloop"])
+@pytest.mark.end_to_end
 def test_messages_of_all_sizes_survive_a_failover(certs, tmp_path, run):
     bodies = [os.urandom(size) for size in (0, 1, 16_384, 16_385, 262_144, 1_000_000, 1_000_000)]
 

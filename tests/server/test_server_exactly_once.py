@@ -92,6 +92,7 @@ def test_the_leader_is_lost_at_every_point_of_a_commit(power):
 
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.end_to_end
 def test_a_pipeline_under_kills_moves_every_message_once(seed):
     with World(seed=seed) as world:
         pipeline = Pipeline(world, partitions=3, visibility_timeout=1.0, delivery_limit=None)

@@ -37,6 +37,7 @@ def count_messages(world, name, queue):
     return sum(len(read_bodies(client.read(queue, partition=number))) for number in range(3))
 
 
+@pytest.mark.end_to_end
 def test_what_the_survivor_held_is_served_again_and_the_cluster_grows_back(world):
     queue = begun(world)
     for partition in range(3):

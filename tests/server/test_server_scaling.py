@@ -22,6 +22,7 @@ def three():
         yield world.fill()
 
 
+@pytest.mark.end_to_end
 def test_one_three_six_three_under_load_without_error_or_gap():
     with Growing("n1") as world:
         world.fill()

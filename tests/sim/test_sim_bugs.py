@@ -67,6 +67,7 @@ def assert_is_found(name, bug):
         for name in KNOWN_BUGS
     ],
 )
+@pytest.mark.end_to_end("answered-before-commit")
 def test_a_planted_bug_is_found(name):
     assert_is_found(name, KNOWN_BUGS[name])
 

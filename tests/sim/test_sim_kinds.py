@@ -62,6 +62,7 @@ def test_read_errors_and_corrupted_state_pass():
     assert [kind for kind in kinds if f"fault {kind}" not in result.counters] == []
 
 
+@pytest.mark.end_to_end
 def test_a_run_with_few_operations_drains_in_time():
     assert simulate(1, seconds=5, operations=20, kinds=["lose_disk"]).violations == ()
 

@@ -139,6 +139,7 @@ def test_spark_reads_what_the_reader_gives(spark, cluster):
     assert loaded.load(paths).where("kind = 'noop'").count() == 2
 
 
+@pytest.mark.end_to_end
 def test_the_whole_audit_fails_with_the_place_of_what_is_wrong(spark, tmp_path, monkeypatch):
     """One missing acknowledgement, one producer's key out of order. Findings are cut, not their count."""
     monkeypatch.setattr(tally, "FINDINGS_MAX", 2)

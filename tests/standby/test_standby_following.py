@@ -48,6 +48,7 @@ def fail_commits(monkeypatch):
     monkeypatch.setattr(MirrorRun, "_commit", lost)
 
 
+@pytest.mark.end_to_end
 def test_consumers_go_on_where_they_were(sites):
     async def scenario(east, west):
         await east.create_queue("q", delivery_limit=1, visibility_timeout=HOUR)

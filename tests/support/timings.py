@@ -1,6 +1,7 @@
 """The recorded times of tests and shared fixtures, and the pytest plugin that records them.
 
-The times only spread the test files evenly over the workers, so old ones do no harm.
+The times keep costly tests out of the default run, and spread the test files evenly over the workers.
+Test files have unique names, so the times leave out the folder, and survive a move.
 A shared fixture has a time of its own, because whichever test comes first pays for it.
 Most tests take too little to be listed.
 """
@@ -33,12 +34,12 @@ class Time(NamedTuple):
 
 
 def key_of_test(item):
-    """The node id, without the group that pytest-xdist appends."""
-    return f"{item.parent.nodeid}::{item.name}"
+    """The node id, without the folder and the group that pytest-xdist appends."""
+    return f"{item.parent.nodeid.rpartition('/')[2]}::{item.name}"
 
 
 def key_of_fixture(item, fixture):
-    file = "tests/conftest.py" if fixture.scope == "session" else item.nodeid.partition("::")[0]
+    file = "session" if fixture.scope == "session" else item.path.name
     return f"{file}::fixture {fixture.argname}"
 
 
@@ -59,11 +60,12 @@ def load():
 
 def store(times):
     """Write one line for each test file that still exists."""
+    existing = {"session", *(path.name for path in FILE.parent.rglob("test_*.py"))}
     files = defaultdict(lambda: defaultdict(dict))
     for key, took in sorted(times.items()):
         file, _, name = key.partition("::")
         function, bracket, case = name.partition("[")
-        if took.wall >= LISTED_SECONDS and (FILE.parents[1] / file).exists():
+        if took.wall >= LISTED_SECONDS and file in existing:
             files[file][function][bracket + case] = [round(max(each, 0), 2) for each in took]
     lines = (f'"{file}":{json.dumps(each, separators=(",", ":"))}' for file, each in files.items())
     FILE.write_text("{\n" + ",\n".join(lines) + "\n}\n")

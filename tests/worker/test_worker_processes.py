@@ -98,6 +98,7 @@ def test_processes_share_the_messages_and_settle_them(client, command):
 HOOKS = "--middleware tasks:report --on-start tasks:start --on-stop tasks:stop"
 
 
+@pytest.mark.end_to_end
 def test_hooks_run_in_each_process_and_in_its_replacements(client, command):
     client.create_queue("jobs", delivery_limit=1)
     command.start("job", f"--processes 1 {HOOKS}")
