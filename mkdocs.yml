@@ -206,6 +206,7 @@ nav:
       - Bounds on deep queues: reference/bounds.md
       - Backup and standby behavior: reference/backup.md
       - Federation behavior: reference/federation.md
+      - Load tests: reference/load.md
   - Internals:
       - Architecture: ARCHITECTURE.md
       - Vocabulary: VOCABULARY.md

@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 from raftq.bench.load.bodies import UNSCHEDULED
@@ -20,6 +21,7 @@ Clock = Callable[[], float]
 """Returns the coordinator's `time.monotonic()`."""
 
 _PROBE_SECONDS: Final = 0.01
+_SCHEDULER_STATISTICS: Final = Path("/proc/thread-self/schedstat")
 
 
 @dataclass(slots=True)
@@ -65,8 +67,8 @@ class Tally:
 class Strain:
     """How hard one generator worked during the measured seconds."""
 
-    cpu_share: float = 0.0
-    """Of the one core that it can use."""
+    busy_share: float = 0.0
+    """The part of the time in which it ran, or waited for a core."""
     delay: Histogram = field(default_factory=Histogram)
     """How long work that was due waited for the generator, because that was busy or had no core."""
 
@@ -104,14 +106,25 @@ class Meter:
             flow.warm_up_latency.record(now - scheduled, count)
 
     async def watch_strain(self) -> None:
-        """Probe the event loop during the measured seconds. A pause delays every probe that it covers."""
-        await asyncio.sleep(self._from - self.clock())
-        began, cpu_before = self.clock(), time.process_time()
+        """Probe the event loop until the measured seconds end. A pause delays every probe that it covers."""
+        began, busy_before = self.clock(), _busy_seconds()
         due = began + _PROBE_SECONDS
         while due < self._until:
             await asyncio.sleep(due - self.clock())
-            now = max(self.clock(), due)
+            now, busy = max(self.clock(), due), _busy_seconds()
+            if now < self._from:
+                began, busy_before, due = now, busy, now + _PROBE_SECONDS
+                continue
+            self.strain.busy_share = min((busy - busy_before) / (now - began), 1)
             while due <= now:
                 self.strain.delay.record(now - due)
                 due += _PROBE_SECONDS
-            self.strain.cpu_share = (time.process_time() - cpu_before) / (now - began)
+
+
+def _busy_seconds() -> float:
+    """Return how long this thread has run or waited for a core. Some kernels do not report the waits."""
+    try:
+        waited_nanos = int(_SCHEDULER_STATISTICS.read_bytes().split()[1])
+    except OSError:
+        waited_nanos = 0
+    return time.thread_time() + waited_nanos / 1e9

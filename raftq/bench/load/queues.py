@@ -9,9 +9,32 @@ from typing import Final
 from raftq.bench.load.receiving import subscription_name
 from raftq.bench.load.workload import Workload
 from raftq.client.client import AsyncClient
-from raftq.errors import QueueNotFound, RaftqError
+from raftq.errors import AccessDenied, QueueNotFound, RaftqError, StorageFull
 
 _CONCURRENT_CALLS: Final = 16
+_REPLICAS: Final = 3
+"""The fewest copies of a message in a cluster of at least that many nodes."""
+
+
+async def _check_disks(client: AsyncClient, workload: Workload) -> None:
+    """Refuse a load whose backlog cannot fit. Raises: StorageFull."""
+    needed = workload.stored_messages * workload.message_size
+    is_compressed = workload.create_options().get("compression", "none") != "none"
+    if not needed or is_compressed or workload.discarding_options:
+        return
+    try:
+        nodes = (await client.status())["nodes"]
+    except AccessDenied:
+        return
+    free = [node["load"]["free_bytes"] for node in nodes if node["load"] is not None]
+    if len(free) < len(nodes):
+        return  # A node has not reported its disk.
+    room = sum(free) // min(len(nodes), _REPLICAS)
+    if needed > room:
+        raise StorageFull(
+            f"the load would store {needed / 1e9:,.1f} GB, and the nodes have room for "
+            f"{room / 1e9:,.1f} GB; lower --backlog, or add --consumers"
+        )
 
 
 @asynccontextmanager
@@ -36,6 +59,7 @@ async def own_queues(client: AsyncClient, workload: Workload) -> AsyncIterator[t
         with suppress(QueueNotFound):
             await client.delete_queue(name, force=True)
 
+    await _check_disks(client, workload)
     try:
         await _for_each(names, create)
         yield names

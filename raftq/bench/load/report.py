@@ -90,8 +90,8 @@ class Report:
 
     @property
     def generator_share(self) -> float:
-        """The part of a core that the busiest generator used."""
-        return max(strain.cpu_share for strain in self.strains)
+        """The part of the time in which the busiest generator ran, or waited for a core."""
+        return max(strain.busy_share for strain in self.strains)
 
     @property
     def generator_delay_ms(self) -> float:
@@ -100,7 +100,7 @@ class Report:
 
     @property
     def is_generator_limit(self) -> bool:
-        """Whether a generator used up its core, or its own delays explain half of the p99 latency."""
+        """Whether a generator was always busy, or its own delays explain half of the p99 latency."""
         latency_ms = self.acknowledge.percentile_ms(99)
         is_late = latency_ms is not None and self.generator_delay_ms >= max(
             latency_ms / 2, _NOTICEABLE_DELAY_MS

@@ -11,7 +11,7 @@ from raftq.bench.load.bodies import UNSCHEDULED, Bodies
 from raftq.bench.load.meter import Meter
 from raftq.bench.load.workload import Workload
 from raftq.client.producing.producer import BUFFER_BYTES, Producer
-from raftq.errors import RaftqError
+from raftq.errors import RaftqError, StorageFull
 from raftq.limits import MIB
 
 _GRACE_SECONDS: Final = 2.0
@@ -154,7 +154,8 @@ class Sender:
         except RaftqError as error:
             tally.failed += len(sequences)
             tally.failure = tally.failure or f"{type(error).__name__}: {error}"
-            if scheduled == UNSCHEDULED or not error.retriable:
+            # A full disk also refuses the sends of the cluster's other users.
+            if scheduled == UNSCHEDULED or not error.retriable or isinstance(error, StorageFull):
                 self._fatal = error
             return
         for sequence in sequences:

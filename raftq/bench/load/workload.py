@@ -39,6 +39,7 @@ RANGES: Final = {
     "warm_up": (0, _SECONDS_MAX),
     "seconds": (0.2, _SECONDS_MAX),
 }
+_ALL_PARTITIONS_MAX: Final = 100_000
 _BATCH_BYTES_MAX: Final = 64 * MIB
 _ENCRYPTION_BYTES: Final = 64
 """More than encryption adds to a body."""
@@ -108,6 +109,14 @@ class Workload:
         return self.backlog + int(self.rate * (self.warm_up + self.seconds))
 
     @property
+    def discarding_options(self) -> list[str]:
+        """The queue options that can remove an acknowledged message before it is received."""
+        options = self.create_options()
+        harmless = {"overflow": "reject", "acks": "quorum"}
+        names = ("message_ttl", "retain_seconds", "retain_bytes", "keep_last", *harmless)
+        return [name for name in names if options.get(name) and options[name] != harmless.get(name)]
+
+    @property
     def hold_seconds(self) -> float:
         """How long the queues' options keep each message from consumers."""
         options = self.create_options()
@@ -150,6 +159,8 @@ def _check_clients(workload: Workload) -> None:
             f"the load has {clients:,} producers and consumers, and at most {MAX_SESSIONS:,} are "
             "possible; --producers counts for each queue, and --consumers for each subscription"
         )
+    if workload.queues * workload.partitions > _ALL_PARTITIONS_MAX:
+        raise InvalidArgument(f"--queues times --partitions must be at most {_ALL_PARTITIONS_MAX:,}")
     if workload.batch > workload.in_flight:
         raise InvalidArgument(
             f"--batch {workload.batch} exceeds --in-flight {workload.in_flight}; raise --in-flight"

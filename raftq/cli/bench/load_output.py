@@ -83,14 +83,7 @@ def fail_on_loss(report: Report) -> None:
     """Raises: RaftqError if an acknowledged message was lost."""
     if not report.lost:
         return
-    options = report.workload.create_options()
-    causes = [
-        name for name in ("message_ttl", "retain_seconds", "retain_bytes") if options.get(name)
-    ]
-    if options.get("overflow", "reject") != "reject":
-        causes.append("overflow")
-    if options.get("acks", "quorum") != "quorum":
-        causes.append("acks")
+    causes = report.workload.discarding_options
     lost = counted(
         report.lost, "acknowledged message was", "acknowledged messages were", grouped=True
     )
@@ -132,10 +125,10 @@ def _latency_line(name: str, histogram: Histogram) -> str:
 def _conclusions(report: Report) -> Iterator[str]:
     workload = report.workload
     if report.kept_up and not report.lost and workload.rate is not None:
-        yield f"The cluster carried {workload.rate:,g} messages per second."
+        yield f"The cluster carried {workload.rate:,.10g} messages per second."
     if not report.producers_kept_up and workload.rate is not None:
         yield (
-            f"The load was not carried: {report.sent_per_second:,.0f} of {workload.rate:,.0f} "
+            f"The load was not carried: {report.sent_per_second:,.0f} of {workload.rate:,.10g} "
             "messages per second were acknowledged in time."
         )
     if report.unsent:
@@ -147,10 +140,10 @@ def _conclusions(report: Report) -> Iterator[str]:
     if report.unreceived:
         yield f"Still in the queues at the end, and not lost: {report.unreceived:,}."
     if report.clock_error_ms:
-        yield f"The executors' clocks leave the latency to receive uncertain by up to {report.clock_error_ms:,g} ms."
+        yield f"The executors' clocks leave the latency to receive uncertain by up to {report.clock_error_ms:,.10g} ms."
     if report.is_generator_limit:
         yield (
-            f"The generator was the limit: it used {report.generator_share:.0%} of a core, and ran "
+            f"The generator was the limit: it was busy {report.generator_share:.0%} of the time, and ran "
             f"{report.generator_delay_ms:,.1f} ms late at p99. The cluster may do better than this."
         )
         yield "Use more --generators, with a producer or consumer for each, on cores that no node needs."

@@ -94,7 +94,10 @@ def _note_local_nodes(*, as_json: bool) -> None:
 
 @contextmanager
 def interrupt_on_sigterm() -> Iterator[None]:
-    """Treat SIGTERM like Ctrl-C, even where that is ignored, so that temporary data is removed."""
+    """Treat SIGTERM like Ctrl-C, even where that is ignored, so that temporary data is removed.
+
+    The same holds for a closed terminal, except under `nohup`.
+    """
 
     def end(*_: object) -> None:
         exit_after(_CLEANUP_SECONDS)
@@ -107,8 +110,12 @@ def interrupt_on_sigterm() -> Iterator[None]:
                 return
         os.kill(os.getpid(), signal.SIGINT)
 
-    before = signal.signal(signal.SIGTERM, end)
+    numbers = [signal.SIGTERM]
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        numbers.append(signal.SIGHUP)
+    before = {number: signal.signal(number, end) for number in numbers}
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, before)
+        for number, handler in before.items():
+            signal.signal(number, handler)

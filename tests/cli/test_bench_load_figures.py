@@ -1,0 +1,90 @@
+"""The parts of `raftq bench load` that need no cluster: its refusals, histograms and ledgers."""
+
+import pickle
+import random
+
+import pytest
+
+from raftq.bench.load.histogram import Histogram
+from raftq.bench.load.ledger import ConsumerLedger, Ledger
+from raftq.bench.load.meter import Meter
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        ("--message-size 8", "--message-size must be 16 to"),
+        ("--message-size 1GiB", "--message-size must be 16 to"),
+        ("--message-size 2KiB --max-message-bytes 1KiB", "exceeds the queue's max_message_bytes"),
+        ("--rate 0", "--rate must be"),
+        ("--rate fast", "--rate is a number per second"),
+        (f"--rate 1{'0' * 400}", "--rate"),
+        ("--seconds 0", "--seconds must be"),
+        ("--consumers -1", "--consumers must be"),
+        ("--producers 0", "needs a --backlog"),
+        ("--producers 0 --backlog 5 --rate 5", "need at least one of --producers"),
+        ("--queues 1000 --producers 1000", "--producers counts for each queue"),
+        ("--queues 1000 --partitions 1000", "--queues times --partitions"),
+        ("--batch 10 --in-flight 5", "raise --in-flight"),
+        ("--paused", "add --consumers 0"),
+        ("--backlog 100 --max-messages 10", "its max_messages is 10"),
+        ("--consumers 0 --rate 1000 --max-bytes 1MiB", "its max_bytes is"),
+        ("--secure --url raftq://127.0.0.1:1", "--secure starts temporary nodes"),
+    ],
+    ids=lambda value: value[:40],
+)
+def test_an_impossible_load_is_refused_before_anything_starts(run, arguments, advice):
+    result = run("bench", "load", *arguments.split())
+    assert result.exit_code == 2
+    assert advice in " ".join(result.stderr.replace("│", " ").split())
+    assert not result.stdout
+
+
+def test_merged_histograms_give_the_percentiles_of_all_latencies_and_never_less():
+    rng = random.Random(1)
+    micros = [int(rng.lognormvariate(8, 2)) for _ in range(10_000)]
+    merged, other = Histogram(), Histogram()
+    for each in micros:
+        (merged if each < 5_000 else other).record((each + 0.5) / 1e6)
+    merged.add(other)
+    micros.sort()
+    for percentile, rank in (50, 5_000), (99, 9_900), (99.9, 9_990), (100, 10_000):
+        exact_ms = micros[rank - 1] / 1_000
+        assert exact_ms <= merged.percentile_ms(percentile) <= exact_ms * 1.01
+    assert Histogram().percentile_ms(50) is None
+
+
+def test_the_warm_up_is_counted_but_not_measured():
+    now = [0.0]
+    meter = Meter(lambda: now[0])
+    meter.measure_between(10, 20)
+    for scheduled, now[0] in (5, 6), (9, 11), (12, 12.0625), (19, 23):
+        meter.record(meter.tally.sent, scheduled)
+    sent = meter.take_tally().sent
+    assert (sent.messages, sent.measured_messages, sent.latency.count) == (4, 2, 2)
+    assert sent.latency.percentile_ms(50) == pytest.approx(62.5, rel=0.01)
+    assert sent.latency.percentile_ms(100) == pytest.approx(4_000, rel=0.01)
+
+
+def test_duplicates_and_unacknowledged_messages_hide_no_loss_in_merged_ledgers():
+    first, second = Ledger(), Ledger()
+    for sequence in range(5_000):
+        first.acknowledged[7].add(sequence)
+    for sequence in range(3_000):
+        ConsumerLedger(first, 0).deliver(7, sequence, lane=0)
+    for sequence in [2_999, *range(3_002, 5_001)]:
+        ConsumerLedger(second, 0).deliver(7, sequence, lane=0)
+    first.add(pickle.loads(pickle.dumps(second)))
+    assert (first.sent, first.received, first.duplicated) == (5_000, 4_999, 1)
+    assert first.missing(subscriptions=1) == 2
+    assert first.missing(subscriptions=2) == 5_002
+
+
+def test_only_an_overtaken_message_of_the_same_producer_and_lane_is_reordered():
+    ledger = Ledger()
+    consumer = ConsumerLedger(ledger, 0)
+    for producer, sequence, lane in (0, 5, "a"), (0, 1, "b"), (1, 0, "a"), (0, 5, "a"):
+        consumer.deliver(producer, sequence, lane)
+    assert (ledger.reordered, ledger.duplicated) == (0, 1)
+    consumer.deliver(0, 4, "a")
+    assert ledger.reordered == 1

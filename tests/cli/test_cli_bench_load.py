@@ -1,0 +1,233 @@
+"""`raftq bench load` on a real, secured node: its figures, with planted faults too, and what it leaves behind."""
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from raftq.bench.load import generator
+from raftq.bench.load.bodies import read_stamp
+from raftq.bench.load.processes import local_processes
+from raftq.bench.load.protocol import Target
+from raftq.bench.load.receiving import receive
+from raftq.bench.load.run import run_load
+from raftq.bench.load.workload import Workload
+from raftq.errors import ConnectionFailed
+from raftq.launcher.processes import Processes
+from raftq.task_groups import cancel_all
+
+pytestmark = pytest.mark.cluster
+
+PASSWORD = "correct-horse-battery"
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    node = Processes(1, data=tmp_path_factory.mktemp("load"), tls=True, admin_password=PASSWORD)
+
+    async def start():
+        await node.start()
+        async with node.client() as client:
+            await client.create_queue("orders")
+            await client.send("orders", b"kept")
+
+    try:
+        asyncio.run(start())
+        yield node
+    finally:
+        node.kill_all()
+
+
+@pytest.fixture(autouse=True)
+def cluster_is_left_as_it_was(node, monkeypatch):
+    monkeypatch.setenv("RAFTQ_URL", node.url)
+    monkeypatch.setenv("RAFTQ_TLS_CA", str(node.tls_ca))
+    yield
+
+    async def check():
+        async with node.client() as client:
+            assert [queue.name for queue in await client.list_queues()] == ["orders"]
+            [partition] = (await client.describe_queue("orders")).partitions
+            assert partition.subscriptions["default"].ready == 1
+
+    asyncio.run(check())
+
+
+@asynccontextmanager
+async def in_this_process(shares):
+    """A launcher whose generator a test can patch."""
+    [share] = shares
+    requests, replies = asyncio.Queue(), asyncio.Queue()
+    channel = SimpleNamespace(send=replies.put, receive=requests.get)
+    task = asyncio.create_task(generator.generate(share, channel))
+    try:
+        yield [SimpleNamespace(send=requests.put, receive=replies.get)]
+    finally:
+        await cancel_all([task])
+
+
+def measure(node, workload, **options):
+    options = {"launcher": in_this_process, "generators": 1} | options
+    return asyncio.run(run_load(workload, Target(node.url), **options))
+
+
+def faults(report):
+    return report.lost, report.duplicated, report.reordered
+
+
+def test_two_generators_run_every_part_of_a_workload(run):
+    workload = "--rate 100 --warm-up 0.5 --seconds 1 --backlog 51 --queues 2 --partitions 2"
+    clients = "--producers 2 --consumers 2 --subscriptions 2 --generators 2"
+    queues = "--keys 7 --ordering key --encrypted"
+    result = run("bench", "load", *f"{workload} {clients} {queues} --json".split())
+    assert result.exit_code == 0, result.output
+    report = json.loads(result.stdout)
+    assert (report["sent"], report["received"]) == (201, 402)
+    assert (report["lost"], report["duplicated"], report["reordered"]) == (0, 0, 0)
+    assert report["acknowledge_latency"]["count"] == 100
+    assert report["receive_latency"]["count"] == 200
+    assert sum(second["sent"] for second in report["timeline"]) == 201
+    assert (report["local"], report["generators"]) == (False, 2)
+    assert "receive p99 ms" in result.stderr
+    assert PASSWORD not in result.output
+
+
+def test_a_loss_fails_the_command_and_charts_are_still_drawn(run, tmp_path):
+    lossy = "--producers 0 --backlog 50 --max-messages 10 --overflow drop_oldest"
+    result = run("bench", "load", *lossy.split(), "--plots", tmp_path)
+    assert result.exit_code == 1
+    assert "lost 40 duplicated 0" in " ".join(result.stdout.split())
+    assert "40 acknowledged messages were lost; the queues' overflow" in result.stderr
+    assert [chart.read_bytes()[1:4] for chart in tmp_path.iterdir()] == [b"PNG"] * 4
+
+
+def test_a_planted_loss_duplicate_and_swap_are_each_counted(node, monkeypatch):
+    async def faulty(consumer):
+        async for message in consumer:
+            _, sequence, _ = read_stamp(message.body)
+            if sequence in {3, 4, 5}:
+                await message.ack()
+            elif sequence == 10:
+                overtaken = message
+            else:
+                yield message
+            if sequence in {7, 8}:
+                yield SimpleNamespace(body=message.body, partition=0, ack=lambda: asyncio.sleep(0))
+            if sequence == 11:
+                yield overtaken
+
+    monkeypatch.setattr(generator, "receive", lambda real, *rest: receive(faulty(real), *rest))
+    report = measure(node, Workload(rate=100, seconds=0.2))
+    assert (report.sent, report.received, *faults(report)) == (20, 17, 3, 2, 1)
+
+
+def test_messages_that_still_wait_in_the_queue_are_not_lost(node):
+    report = measure(node, Workload(rate=100, seconds=0.2, batch=5, consumers=0))
+    assert (report.sent, report.received, report.unreceived) == (20, 0, 20)
+    assert faults(report) == (0, 0, 0)
+
+
+def test_a_frozen_node_delays_every_message_that_was_scheduled_meanwhile(node):
+    """A generator that timed only its calls would report five slow messages: those in flight."""
+    frozen = []
+
+    def freeze(second):
+        if second.phase == "measure" and not frozen:
+            frozen.append(second)
+            node.pause("n1")
+            asyncio.get_running_loop().call_later(1.5, node.resume, "n1")
+
+    workload = Workload(rate=40, seconds=4, in_flight=5)
+    report = measure(node, workload, launcher=local_processes, on_second=freeze)
+    assert faults(report) == (0, 0, 0)
+    for latency in report.acknowledge, report.receive:
+        assert latency.percentile_ms(100) >= 1_400
+        # Of the 60 messages that were due meanwhile, 40 waited for more than half a second.
+        assert sum(count for micros, count in latency.counts.items() if micros > 500_000) >= 38
+
+
+def test_a_slow_generator_is_named_as_the_limit(node, monkeypatch):
+    make = generator.Bodies.make
+
+    def make_slowly(*arguments):
+        until = time.thread_time() + 0.01
+        while time.thread_time() < until:
+            pass
+        return make(*arguments)
+
+    monkeypatch.setattr(generator.Bodies, "make", make_slowly)
+    report = measure(node, Workload(rate=10_000, seconds=0.5))
+    assert report.is_generator_limit
+    assert not report.kept_up
+    assert report.unsent == 5_000 - report.sent > 0
+
+
+def test_a_generator_that_dies_gives_an_error_and_no_report(node, monkeypatch):
+    started, popen = [], subprocess.Popen
+
+    def remember(*arguments, **options):
+        started.append(popen(*arguments, **options))
+        return started[-1]
+
+    monkeypatch.setattr(subprocess, "Popen", remember)
+    with pytest.raises(ConnectionFailed, match="has ended early"):
+        measure(
+            node,
+            Workload(rate=10, seconds=600),
+            launcher=local_processes,
+            on_second=lambda _: started[0].kill(),
+        )
+
+
+def test_a_backlog_that_no_disk_holds_is_refused(run):
+    result = run("bench", "load", "--backlog", 10**10, "--message-size", "1MiB")
+    assert result.exit_code == 1
+    assert "StorageFull: the load would store" in result.stderr
+
+
+def test_a_tenant_needs_permissions_only_on_the_queues_of_the_load(run, node):
+    async def add_user():
+        async with node.client() as client:
+            await client.create_user("tester", PASSWORD)
+            await client.grant("tester", ["manage", "send", "receive"], "bench-load-*")
+
+    asyncio.run(add_user())
+    url = node.url.replace("admin:", "tester:")
+    result = run("bench", "load", "--url", url, "--backlog", 5, "--rate", 10, "--seconds", 0.5)
+    assert result.exit_code == 0, result.output
+    assert "received 10 " in " ".join(result.stdout.split())
+
+
+@pytest.mark.parametrize(
+    ("number", "is_local"),
+    [(signal.SIGINT, False), (signal.SIGHUP, False), (signal.SIGINT, True)],
+)
+def test_an_interrupt_removes_the_queues_and_the_temporary_nodes(number, is_local, tmp_path):
+    environment = os.environ | {"TMPDIR": str(tmp_path)}
+    if is_local:
+        del environment["RAFTQ_URL"], environment["RAFTQ_TLS_CA"]
+    command = [sys.executable, "-m", "raftq", "bench", "load", "--rate", "10", "--seconds", "600"]
+    with subprocess.Popen(
+        command,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        process_group=0,
+    ) as process:
+        try:
+            assert ("temporary local nodes" in process.stdout.readline()) is is_local
+            assert "sent/s" in process.stdout.readline()
+            os.killpg(process.pid, number)
+            _, errors = process.communicate(timeout=120)
+        finally:
+            process.kill()
+    assert (process.returncode, errors) == (130, "")
+    assert not list(tmp_path.iterdir())
