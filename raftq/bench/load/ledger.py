@@ -29,7 +29,7 @@ class SequenceSet:
         return not before & bit
 
     def update(self, other: "SequenceSet") -> None:
-        length = max(len(self._bits), len(other._bits))
+        length = max(len(self._bits), len(other._bits))  # noqa: SLF001 - the same class.
         self._bits = bytearray((int(self) | int(other)).to_bytes(length, "little"))
 
     def __int__(self) -> int:

@@ -160,7 +160,9 @@ def _check_clients(workload: Workload) -> None:
             "possible; --producers counts for each queue, and --consumers for each subscription"
         )
     if workload.queues * workload.partitions > _ALL_PARTITIONS_MAX:
-        raise InvalidArgument(f"--queues times --partitions must be at most {_ALL_PARTITIONS_MAX:,}")
+        raise InvalidArgument(
+            f"--queues times --partitions must be at most {_ALL_PARTITIONS_MAX:,}"
+        )
     if workload.batch > workload.in_flight:
         raise InvalidArgument(
             f"--batch {workload.batch} exceeds --in-flight {workload.in_flight}; raise --in-flight"
