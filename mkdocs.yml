@@ -33,29 +33,6 @@ not_in_nav: | # Their index lists them.
   /decisions/raft-divergence.md
 nav:
   - raftq: index.md
-  - Use tasks:
-      - Tutorial: guide/tutorial.md
-      - Run tasks: guide/tasks.md
-      - Pass typed values: guide/tasks/values.md
-      - Set up what tasks need: guide/tasks/set-up.md
-      - Test tasks: guide/tasks/testing.md
-      - Get a job's result: guide/tasks/results.md
-      - Run a task later, or on a schedule: guide/tasks/schedules.md
-      - Enqueue many jobs, or after a commit: guide/tasks/batches.md
-      - Run jobs in steps: guide/tasks/flows.md
-      - Keep jobs from piling up: guide/tasks/unique.md
-      - Cancel a job: guide/tasks/cancelling.md
-      - Abort a running job: guide/tasks/aborting.md
-      - Show a long job's progress, and resume it: guide/tasks/progress.md
-      - Enqueue another service's task: guide/tasks/remote.md
-      - Use tasks and topics from another language: guide/tasks/other-languages.md
-      - Retry a task, and limit its time: guide/tasks/retries.md
-      - Be told when a job fails: guide/tasks/failures.md
-      - Check that a job ran: guide/tasks/watching.md
-      - Find and retry failed jobs: guide/tasks/failed-jobs.md
-      - Deploy tasks: guide/tasks/deploying.md
-      - Check a deploy: guide/tasks/checking.md
-      - Run tasks with an embedded node: guide/tasks/embedded.md
   - Use queues:
       - Send and receive: guide/queues.md
       - Send to several services: guide/topics.md
@@ -81,12 +58,7 @@ nav:
       - Use raftq as a log: guide/log.md
       - Keep the newest values of each key: guide/keep-last.md
       - Append with a condition: guide/appends.md
-  - Protect:
-      - Users and permissions: guide/security.md
-      - Secure a running cluster: guide/secure-running.md
-      - Encrypt messages: guide/encryption.md
-      - Erase a customer's data: guide/erasure.md
-  - Integrate:
+  - Embed:
       - Embed a node: guide/embedding.md
       - Run a service in several replicas: guide/embedding-replicas.md
       - Stop or remove an embedded node: guide/embedding-leave.md
@@ -94,6 +66,49 @@ nav:
       - Run work in only one replica: guide/leader-only-work.md
       - Keep replicated state in memory: guide/replicated-state.md
       - Test with pytest: guide/pytest.md
+  - Evaluate:
+      - Coming from another broker: peers.md
+      - Switch to raftq: switching.md
+      - Benchmarks: benchmarks.md
+      - Guarantees: GUARANTEES.md
+  - Audit:
+      - Audit a cluster: guide/audit.md
+      - See a message's history: guide/history.md
+      - Analyze waits and failures: guide/analyze.md
+      - Report on a month every night: guide/analyze-tables.md
+      - Query the logs with Spark: guide/query-logs.md
+      - Export messages: guide/export.md
+      - Replay messages: guide/replay.md
+      - Try other numbers of workers: guide/replay-consumers.md
+  - Use tasks:
+      - Tutorial: guide/tutorial.md
+      - Run tasks: guide/tasks.md
+      - Pass typed values: guide/tasks/values.md
+      - Set up what tasks need: guide/tasks/set-up.md
+      - Test tasks: guide/tasks/testing.md
+      - Get a job's result: guide/tasks/results.md
+      - Run a task later, or on a schedule: guide/tasks/schedules.md
+      - Enqueue many jobs, or after a commit: guide/tasks/batches.md
+      - Run jobs in steps: guide/tasks/flows.md
+      - Keep jobs from piling up: guide/tasks/unique.md
+      - Cancel a job: guide/tasks/cancelling.md
+      - Abort a running job: guide/tasks/aborting.md
+      - Show a long job's progress, and resume it: guide/tasks/progress.md
+      - Enqueue another service's task: guide/tasks/remote.md
+      - Use tasks and topics from another language: guide/tasks/other-languages.md
+      - Retry a task, and limit its time: guide/tasks/retries.md
+      - Be told when a job fails: guide/tasks/failures.md
+      - Check that a job ran: guide/tasks/watching.md
+      - Find and retry failed jobs: guide/tasks/failed-jobs.md
+      - Deploy tasks: guide/tasks/deploying.md
+      - Check a deploy: guide/tasks/checking.md
+      - Run tasks with an embedded node: guide/tasks/embedded.md
+  - Protect:
+      - Users and permissions: guide/security.md
+      - Secure a running cluster: guide/secure-running.md
+      - Encrypt messages: guide/encryption.md
+      - Erase a customer's data: guide/erasure.md
+  - Integrate:
       - Run Django tasks: guide/django.md
       - Set a Django task's options: guide/django/options.md
       - Get a Django task's result: guide/django/results.md
@@ -146,20 +161,6 @@ nav:
       - From 0.3.0: operating/upgrade/from-0.3.0.md
       - From 0.2.0: operating/upgrade/from-0.2.0.md
       - From 0.1.0: operating/upgrade/from-0.1.0.md
-  - Audit:
-      - Audit a cluster: guide/audit.md
-      - See a message's history: guide/history.md
-      - Analyze waits and failures: guide/analyze.md
-      - Report on a month every night: guide/analyze-tables.md
-      - Query the logs with Spark: guide/query-logs.md
-      - Export messages: guide/export.md
-      - Replay messages: guide/replay.md
-      - Try other numbers of workers: guide/replay-consumers.md
-  - Evaluate:
-      - Coming from another broker: peers.md
-      - Switch to raftq: switching.md
-      - Benchmarks: benchmarks.md
-      - Guarantees: GUARANTEES.md
   - Reference:
       - Commands: reference/commands.md
       - Python API: reference/api.md

@@ -24,6 +24,12 @@ def blocks(page, language):
     return re.findall(f"```{language}\n(.*?)```", (ROOT / page).read_text("utf-8"), re.DOTALL)
 
 
+def readme(heading, language):
+    """The blocks in one section of the README."""
+    section = (ROOT / "README.md").read_text("utf-8").partition(f"\n## {heading}\n")[2]
+    return re.findall(f"```{language}\n(.*?)```", section.partition("\n## ")[0], re.DOTALL)
+
+
 class Terminals:
     def __init__(self, directory, stack):
         self.directory, self._stack = directory, stack
@@ -92,9 +98,9 @@ def terminals(tmp_path):
 
 
 def test_the_readme(terminals):
-    start, use, _ = blocks("README.md", "sh")
+    [start], [use] = readme("Start a cluster", "sh"), readme("Run tasks", "sh")
     terminals.start_cluster(start)
-    terminals.save(blocks("README.md", "python")[:2], terminals.environment["RAFTQ_URL"])
+    terminals.save(readme("Run tasks", "python"), terminals.environment["RAFTQ_URL"])
     worker, send, fail, look = use.splitlines()
     terminals.start("worker", worker.removesuffix(" &"))
     assert "delivered to ada" in terminals.run(send)
@@ -103,6 +109,15 @@ def test_the_readme(terminals):
     dashboard = terminals.shows("dev", r"http://\S+/ui")[0]
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(dashboard) as page:
         assert b"default" in page.read()
+
+
+@pytest.mark.spark
+def test_the_readmes_audit_passes_after_its_client_has_run(terminals, raftq_cluster):
+    [program] = readme("Use the client", "python")
+    (terminals.directory / "orders.py").write_text(re.sub(DEV_URL, raftq_cluster.url, program))
+    assert terminals.run("python orders.py") == "received b'two coffees'\nread 0 b'two coffees'\n"
+    _install, audit = readme("Audit the log", "sh")[0].splitlines()
+    assert "passed" in terminals.run(re.sub(DEV_URL, raftq_cluster.url, audit)).lower()
 
 
 def test_the_first_task(terminals, raftq_cluster):
