@@ -1,5 +1,6 @@
 """The README, the tutorial and the openings of guides work as written, but on free ports."""
 
+import json
 import os
 import re
 import signal
@@ -109,6 +110,12 @@ def test_the_readme(terminals):
     dashboard = terminals.shows("dev", r"http://\S+/ui")[0]
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(dashboard) as page:
         assert b"default" in page.read()
+
+
+def test_the_readmes_load(terminals, raftq_cluster):
+    command = re.sub(DEV_URL, raftq_cluster.url, readme("Measure a load", "sh")[0].strip())
+    report = json.loads(terminals.run(f"{command} --rate 100 --seconds 1 --json"))
+    assert report["received"] == report["sent"] > 0
 
 
 @pytest.mark.spark
