@@ -136,6 +136,7 @@ nav:
       - Use more cores: operating/cores.md
       - Add a machine: operating/add-machine.md
       - Plan capacity and disk space: operating/capacity.md
+      - Generate a load from several machines: operating/load-on-spark.md
       - Share a cluster between tenants: operating/tenants.md
   - Back up and recover:
       - Handle failures: operating/losses.md
