@@ -5,9 +5,10 @@ import os
 import re
 import signal
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from support.waiting import until
@@ -45,10 +46,11 @@ def site(tmp_path_factory):
     for name, seconds in SHIFTS.items():
         folder = wrong_clock(directory / f"clock-{name}", seconds)
         variables[name] = {"PYTHONPATH": f"{folder}{os.pathsep}{python_path() or ''}"}
-    with (
-        standalone(directory, list(SHIFTS), settings, variables) as master,
-        live_cluster(tmp_path_factory.mktemp("data"), admin_password=PASSWORD) as cluster,
-    ):
+    with ExitStack() as stack:
+        master = stack.enter_context(standalone(directory, list(SHIFTS), settings, variables))
+        with mock.patch.dict(os.environ, RAFTQ_USER="admin", RAFTQ_PASSWORD=PASSWORD):
+            data = tmp_path_factory.mktemp("data")
+            cluster = stack.enter_context(live_cluster(data, admin_password=PASSWORD))
         yield SimpleNamespace(directory=directory, master=master, cluster=cluster)
 
 
@@ -58,8 +60,8 @@ def load(site, name, *options):
     log = site.directory / f"{name}.log"
     command = (sys.executable, "-m", "raftq", "bench", "load", "--master", site.master)
     options = ("--generators=2", "--rate=50", "--json", *options)
-    assert PASSWORD in site.cluster.url
-    with process(log, *command, *options, RAFTQ_URL=site.cluster.url) as running:
+    url = site.cluster.url.replace("//", f"//admin:{PASSWORD}@")
+    with process(log, *command, *options, RAFTQ_URL=url) as running:
         yield running, log
 
 
