@@ -145,8 +145,8 @@ def test_a_lost_consumer_ends_the_run_without_figures_and_without_queues(cluster
 @pytest.mark.parametrize(
     ("prelude", "reason"),
     [
-        ("import sys; sys.modules['raftq'] = None", "it cannot import raftq"),
-        ("import raftq; raftq.__version__ = '0.1.0'", "it has raftq 0.1.0"),
+        ("import sys; sys.modules['raftq'] = None", r"it cannot import raftq\S*"),
+        ("import raftq.version; raftq.version.VERSION = '0.1.0'", "it has raftq 0.1.0"),
     ],
     ids=["missing", "older"],
 )

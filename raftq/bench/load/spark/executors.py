@@ -14,7 +14,6 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from raftq import __version__
 from raftq.bench.load.protocol import Channel, Share, Target
 from raftq.bench.load.report import Report
 from raftq.bench.load.run import run_load
@@ -25,6 +24,7 @@ from raftq.client.transport.url import Address
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.spark.session import session
 from raftq.text.plurals import counted
+from raftq.version import VERSION
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -124,8 +124,9 @@ class Executors:
                 roster.close()
                 if roster.joined == len(shares):
                     await asyncio.wait([job], timeout=_END_SECONDS)
-                with suppress(Exception):  # The JVM may be gone.
-                    self._context.cancelJobGroup(group)
+                if not job.done():
+                    with suppress(Exception):  # The JVM may be gone.
+                        self._context.cancelJobGroup(group)
 
     async def _links(self, roster: Roster, count: int) -> Sequence[Channel]:
         try:
@@ -162,26 +163,27 @@ def _listen(host: str) -> socket.socket:
 
 def task_of(assignment: Assignment) -> Callable[[int], None]:
     """The function that Spark runs. It refers to nothing of raftq, so it can report that raftq is missing."""
-    pickled, version = pickle.dumps(assignment), __version__
+    pickled, version = pickle.dumps(assignment), VERSION
 
     def run(number: int) -> None:
         import sys  # noqa: PLC0415
 
-        def refuse(reason: object) -> Any:
+        def refuse(reason: object) -> RuntimeError:
             return RuntimeError(f"no generator starts on {socket.gethostname()}: {reason}")
 
         advice = f"install raftq {version} for {sys.executable}, or set spark.pyspark.python"
         try:
-            import raftq  # noqa: PLC0415
+            from raftq.version import VERSION as INSTALLED  # noqa: PLC0415
 
-            if raftq.__version__ != version:
-                raise refuse(f"it has raftq {raftq.__version__}; {advice}")
+            if version != INSTALLED:
+                raise refuse(f"it has raftq {INSTALLED}; {advice}")
             from raftq.bench.load.spark.task import run_generator  # noqa: PLC0415
+            from raftq.errors import ConnectionFailed  # noqa: PLC0415
         except ImportError as error:
             raise refuse(f"it cannot import {error.name}; {advice}") from None
         try:
             run_generator(pickle.loads(pickled), number)  # noqa: S301 - the driver's own.
-        except raftq.RaftqError as error:
+        except ConnectionFailed as error:
             raise refuse(error) from None
 
     return run

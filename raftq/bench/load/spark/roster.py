@@ -12,9 +12,9 @@ from contextlib import closing, suppress
 
 from raftq.bench.load.spark.assignment import Assignment
 from raftq.bench.load.spark.link import Hello, Link, SignedStream, TimeRequest, TimeResponse
-from raftq.client.transport.url import parse_url
+from raftq.client.transport.outage_notice import are_local
+from raftq.client.transport.url import Address, parse_url
 from raftq.errors import ConnectionFailed, InvalidArgument, RaftqError
-from raftq.placement.hosts import is_loopback
 
 
 class Roster:
@@ -91,8 +91,8 @@ def check_reach(url: str, executor: str, *, own: str, other: str) -> None:
 
     Raises: InvalidArgument.
     """
-    is_remote = own != other and not is_loopback(other)
-    loopback = [each for each in parse_url(url).addresses if is_loopback(each.host)]
+    is_remote = own != other and not are_local([Address(other, 0)])
+    loopback = [each for each in parse_url(url).addresses if are_local([each])]
     if is_remote and loopback:
         raise InvalidArgument(
             f"the executor on {executor} cannot reach the cluster at {loopback[0]}, which only this "
