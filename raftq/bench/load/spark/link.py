@@ -76,7 +76,7 @@ class SignedStream:
             self._writer.write(header + self._sign(next(self._sent_labels), pickled) + pickled)
 
     async def read(self) -> Any:
-        """Raises: ConnectionFailed if the other side is gone, silent, or does not have the key."""
+        """Return the next object. Raises: ConnectionFailed if the other side is gone, silent or without the key."""
         try:
             async with asyncio.timeout(SILENCE_SECONDS):
                 length, signature = _HEADER.unpack(await self._reader.readexactly(_HEADER.size))
