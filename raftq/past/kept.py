@@ -113,7 +113,7 @@ def read_piece(directory: Location, piece: KeptPiece) -> PieceContents:
         body = view[body_start : body_start + length]
         if xxh3_64_intdigest(body) == checksum:
             # This runs for every kept batch, so it avoids keywords and the calls of the id types.
-            intact.append(StoredBatch._make((base_offset, count, index, log_time, body)))
+            intact.append(StoredBatch(base_offset, count, index, log_time, body))
         else:
             damaged_offsets.append(base_offset)
     damage = str(DamagedBatches(piece, damaged_offsets)) if damaged_offsets else ""

@@ -31,7 +31,6 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from raftq.errors import Corrupted
-from raftq.ids import Offset
 from raftq.past.kept import KeptRange, singles_at
 from raftq.past.kept_checks import KeptBatches, piece_load
 from raftq.past.location import Location
@@ -290,8 +289,7 @@ def _expected_singles(
                 split[key], batch.data, base_offset=batch.base_offset, count=batch.count
             )
             for offset, data in singles:
-                single = batch._replace(base_offset=Offset(offset), count=1, data=data)
-                yield _copy_of(key, single, source.replica_name)
+                yield _copy_of(key, batch.single(offset, data), source.replica_name)
 
 
 def _merge_by_key(mismatches: Iterable[_BatchMismatch]) -> list[_BatchMismatch]:

@@ -11,6 +11,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
 
+from msgspec.structs import replace
+
 from raftq.batch import STAMP_BYTES, Stamp, read_stamp
 from raftq.errors import Corrupted, RaftqError
 from raftq.ids import Index, Micros, Offset, Partition, QueueId
@@ -91,7 +93,7 @@ class PublishTimes:
         if not self.may_be_imported(queue, partition, read[0].base_offset):
             return read
         found: list[StoredBatch] = []
-        stamps, new = self._stamps(read[0].index), tuple.__new__
+        stamps = self._stamps(read[0].index)
         while (at := len(found)) < len(read):
             if read[at].index != stamps.index:
                 stamps = self._stamps(read[at].index)
@@ -101,10 +103,8 @@ class PublishTimes:
                 break
             times = stamps.times(run, at)
             found += [
-                new(StoredBatch, (base, count, index, min(latest, time), data))
-                for (base, count, index, latest, data), time in zip(
-                    read[at : at + len(times)], times, strict=True
-                )
+                replace(each, log_time=min(each.log_time, time))
+                for each, time in zip(read[at : at + len(times)], times, strict=True)
             ]
         return found + read[at:]
 

@@ -14,6 +14,7 @@ from operator import attrgetter
 from struct import Struct
 from typing import Final, NamedTuple
 
+import msgspec
 from xxhash import xxh3_64_intdigest
 
 from raftq import batch
@@ -86,15 +87,26 @@ class InvalidEntries(NamedTuple):
     """Why they cannot be read, or None if they are corrupted."""
 
 
-class StoredBatch(NamedTuple):
-    """One publish as it was stored; `data` is the untouched batch."""
+class StoredBatch(msgspec.Struct, frozen=True, gc=False):
+    """One publish as it was stored; `data` is the untouched batch.
+
+    A response may need thousands, and a named tuple would cost three times as much to make.
+    """
 
     base_offset: Offset
-    count: int  # type: ignore[assignment] # A tuple's count() and index() are not missed.
-    index: Index  # type: ignore[assignment]
+    count: int
+    index: Index
     log_time: Micros
     """When it was published. For a batch copied from another group, that is before its entry's time."""
     data: Buffer
+
+    def single(self, offset: int, data: Buffer) -> "StoredBatch":
+        """Its message at `offset`, which `data` holds as a batch of its own."""
+        return StoredBatch(Offset(offset), 1, self.index, self.log_time, data)
+
+    def copied(self) -> "StoredBatch":
+        """The same batch, which no longer keeps the whole buffer of its read in memory."""
+        return msgspec.structs.replace(self, data=bytes(self.data))
 
 
 def _read_stops(positions: Sequence[int], lengths: Sequence[int]) -> Iterator[int]:
@@ -374,7 +386,7 @@ class LogFiles:
         entries = self._contents.entries.containing(file, positions)
         stops, stop, known = _read_stops(positions, lengths), 0, 0
         entry_fields, batch_fields = _INDEX_AND_TIME.unpack_from, _COUNT_AND_CHECKSUM.unpack_from
-        found, new = [], tuple.__new__
+        found = []
         for base, count, position, length, (index, entry_at) in zip(
             bases, counts, positions, lengths, entries, strict=True
         ):
@@ -394,7 +406,7 @@ class LogFiles:
             checksum = xxh3_64_intdigest(data[_PAYLOAD], xxh3_64_intdigest(data[_CHECKED]))
             if length < HEADER_BYTES or batch_fields(data) != (count, checksum):
                 check_batch(data, Offset(base), count)  # Raises, with the reason.
-            found.append(new(StoredBatch, (base, count, index, log_time, data)))
+            found.append(StoredBatch(base, count, index, log_time, data))  # type: ignore[arg-type]
         for first, last in self._contents.entries.holes:  # The ranges that are lost to corruption.
             at = bisect_left(found, first, key=attrgetter("index"))
             if at < len(found) and found[at].index <= last:

@@ -54,7 +54,7 @@ BatchFields = tuple[Partition, Offset, Micros, Buffer]
 """A `StoredBatch`, or a plain tuple, which is cheaper to make and to unpack."""
 
 
-class _LazyBatches(Sequence[StoredBatch]):
+class LazyBatches(Sequence[StoredBatch]):
     """Makes each `StoredBatch` on demand: thousands of them keep the garbage collector busy."""
 
     def __init__(self, fields: list[BatchFields]) -> None:
@@ -65,9 +65,7 @@ class _LazyBatches(Sequence[StoredBatch]):
 
     def __getitem__(self, at: int | slice) -> Any:
         return (
-            _LazyBatches(self.fields[at])
-            if isinstance(at, slice)
-            else StoredBatch(*self.fields[at])
+            LazyBatches(self.fields[at]) if isinstance(at, slice) else StoredBatch(*self.fields[at])
         )
 
     def __iter__(self) -> Iterator[StoredBatch]:
@@ -82,7 +80,7 @@ class _LazyBatches(Sequence[StoredBatch]):
 
 def fields_of(batches: Sequence[StoredBatch]) -> Sequence[BatchFields]:
     """The batches of a response, in the form that is fastest to go through."""
-    return batches.fields if type(batches) is _LazyBatches else batches
+    return batches.fields if type(batches) is LazyBatches else batches
 
 
 class ReadRequest(NamedTuple):
@@ -225,4 +223,4 @@ def _copied_rows(table: memoryview, data: memoryview) -> Sequence[StoredBatch]:
         raise ProtocolError("the batches of a reply do not add up to its length")
     offsets, times = wide.cast("Q")[::3].tolist(), wide.cast("q")[1::3].tolist()
     rows = zip(words[::6].tolist(), offsets, times, map(BytesIO(data).read, lengths), strict=True)
-    return _LazyBatches(cast("list[BatchFields]", list(rows)))
+    return LazyBatches(cast("list[BatchFields]", list(rows)))

@@ -48,7 +48,7 @@ from raftq.errors import ProtocolError
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId, Term
 from raftq.limits import MAX_ACK_RANGES, MAX_PARTITIONS, MAX_QUEUE_NAME, MAX_REASON_BYTES
 from raftq.wire.frames import HEADER, PROTOCOL_VERSION, FrameKind
-from raftq.wire.reading import Buffer, StoredBatch, decode_rows, with_batches
+from raftq.wire.reading import Buffer, StoredBatch, decode_rows, fields_of, with_batches
 
 ACKS_NONE: Final = 0
 ACKS_LEADER: Final = 1
@@ -376,7 +376,7 @@ def encode_delivered(reply: Delivered, *, with_failures: bool = True) -> list[Bu
         ]
         if flag:
             parts += map(_COUNT.pack, failures)
-    return with_batches(parts, reply.batches)
+    return with_batches(parts, fields_of(reply.batches))
 
 
 def decode_delivered(body: memoryview) -> Delivered:

@@ -16,11 +16,7 @@ def shown_as_split(live=LIVE, *, only=None):
         if only not in (None, self):
             return whole(self, queue, partition, start, stop, *arguments, **options)
         return [
-            stored._replace(
-                base_offset=offset,
-                count=1,
-                data=Batch(stored.data).single(offset - stored.base_offset),
-            )
+            stored.single(offset, Batch(stored.data).single(offset - stored.base_offset))
             for stored in whole(self, queue, partition, start, stop, *arguments, **options)
             for offset in live
             if max(start, stored.base_offset) <= offset < stored.base_offset + stored.count

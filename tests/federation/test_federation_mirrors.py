@@ -462,7 +462,7 @@ async def test_a_receipt_finds_its_copy_in_a_target_that_has_split_the_batch(wor
 
     def only_the_second_message(*arguments, **options):
         return [
-            stored._replace(base_offset=1, count=1, data=Batch(stored.data).single(1))
+            stored.single(1, Batch(stored.data).single(1))
             for stored in whole(*arguments, **options)
             if arguments[3] <= 1
         ]

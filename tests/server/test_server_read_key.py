@@ -117,7 +117,7 @@ def test_a_restart_builds_the_index_again_only_for_other_messages(change, monkey
         [whole] = batches
         single = Batch(whole.data).single(start - whole.base_offset)
         data = single if change == "split" else with_queue(single, 99)
-        return [whole._replace(base_offset=start, count=1, data=data)]
+        return [whole.single(start, data)]
 
     async def send(client):
         await client.create_queue("log", compression="lz4", **LOG)

@@ -6,6 +6,7 @@ import shutil
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
@@ -103,7 +104,7 @@ def rewrite(directory, change):
 
 
 def alter(batch):
-    return batch._replace(data=bytes(batch.data).replace(EVENTS[3], b"event 999"))
+    return replace(batch, data=bytes(batch.data).replace(EVENTS[3], b"event 999"))
 
 
 LOSSES = {

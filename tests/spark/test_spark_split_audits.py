@@ -86,7 +86,7 @@ def singles_of(batch, offsets, altered):
         data = messages.single(position)
         if offset == altered:
             data = encode([b"job 99"], queue=messages.header.queue, partition=0)
-        yield batch._replace(base_offset=offset, count=1, data=data)
+        yield batch.single(offset, data)
 
 
 def listed(root):

@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 from compaction_world import append, make, run_pass
+from msgspec.structs import replace
 from repair_world import CLASSES, batch
 from storage_files import units_of
 from storage_world import INCARNATION, MEMBERS, World
@@ -256,7 +257,7 @@ def test_kept_batches_are_compared_once_each_in_tasks_of_bounded_size(
     parts = log_parts(log, scan(log.node(), 0).replica, entries)
     batches = [each for part in parts for _, each in part.batches()]
     wrong = rng.sample(range(entries), entries // 2)
-    altered = [b._replace(data=batch(-1)) if b.base_offset in wrong else b for b in batches]
+    altered = [replace(b, data=batch(-1)) if b.base_offset in wrong else b for b in batches]
     nodes = {
         "a": log if has_log else with_kept(batches, per_piece=7),
         "b": with_kept(altered, per_piece=4),

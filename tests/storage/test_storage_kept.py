@@ -1,6 +1,7 @@
 """Kept files against a list of their batches."""
 
 import random
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
@@ -65,12 +66,17 @@ def test_overlapping_pieces_read_as_one_list(seed):
     draw = random.Random(seed)
     every = [StoredBatch(3 * at, 3, at, at // 2, b"x" * draw.randint(1, 9)) for at in range(40)]
     spans = [every[at : at + draw.randint(1, 15)] for at in draw.sample(range(40), 6)]
-    pieces = [sorted(draw.sample(span, draw.randint(1, len(span)))) for span in spans]
-    files, stored = opened(directory_of(pieces)), sorted(set().union(*pieces))
+    by_offset = attrgetter("base_offset")
+    pieces = [
+        sorted(draw.sample(span, draw.randint(1, len(span))), key=by_offset) for span in spans
+    ]
+    files, stored = opened(directory_of(pieces)), sorted(set().union(*pieces), key=by_offset)
     present = {each.base_offset + at for each in stored for at in range(3)}
     for _ in range(30):
         start, stop = sorted(draw.sample(range(125), 2))
-        assert read(files, start, stop) == [each for each in stored if start - 3 < each[0] < stop]
+        assert read(files, start, stop) == [
+            each for each in stored if start - 3 < each.base_offset < stop
+        ]
         missing, at = [], start
         while at < stop:
             gaps, at = files.gaps(KEY, at, stop)

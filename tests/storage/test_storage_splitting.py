@@ -5,6 +5,7 @@ from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 from storage_world import SeededEntropy, VirtualTime
 
 from raftq.batch import HEADER_BYTES, Batch, codecs, encode
@@ -37,16 +38,13 @@ def batch_at(base, count=COUNT, *, body=body, **options):
 
 def singles(whole, *offsets):
     reader = Batch(whole.data)
-    return [
-        whole._replace(base_offset=offset, count=1, data=reader.single(offset - whole.base_offset))
-        for offset in offsets
-    ]
+    return [whole.single(offset, reader.single(offset - whole.base_offset)) for offset in offsets]
 
 
 def with_invalid_payload(whole):
     head = whole.data[:CHECKED_BYTES]
     payload = whole.data[HEADER_BYTES:-100] + b"\xff" * 100
-    return whole._replace(data=head + checksum(head, payload).to_bytes(8, "little") + payload)
+    return replace(whole, data=head + checksum(head, payload).to_bytes(8, "little") + payload)
 
 
 class Replica:

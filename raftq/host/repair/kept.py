@@ -23,6 +23,7 @@ Rules:
 """
 
 from collections.abc import Callable, Generator, Iterator
+from itertools import starmap
 from typing import Final, NamedTuple
 
 from raftq.backoff import Backoff
@@ -285,7 +286,7 @@ class KeptFetcher:
                 if not response.is_whole:
                     # The peer has holes in its log, or batches that it has not applied yet.
                     self._may_have_more.add(peer)
-                yield _ReceivedBatches(gaps.key, list(map(StoredBatch._make, response.batches)))
+                yield _ReceivedBatches(gaps.key, list(starmap(StoredBatch, response.batches)))
                 fetched_to[gaps.key] = response.stop
             yield None
 
@@ -337,7 +338,7 @@ def _ranges_from(ranges: list[tuple[int, int]], offset: int) -> list[tuple[int, 
 def _is_valid(response: BatchesResponse, request: BatchesRequest) -> bool:
     # No hash chain covers these batches, so only their checksums keep corruption from spreading.
     try:
-        for batch in map(StoredBatch._make, response.batches):
+        for batch in starmap(StoredBatch, response.batches):
             check_batch(batch.data, batch.base_offset, batch.count)
     except RaftqError:
         return False

@@ -17,6 +17,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from msgspec.structs import astuple
+
 from raftq.errors import Corrupted
 from raftq.host.catch_up import CatchUpShare
 from raftq.host.proposals.acks import Propose
@@ -157,7 +159,7 @@ class RepairServer:
                 partition=key.partition,
                 arrival=key.arrival,
                 stop=searched_to,
-                batches=tuple(batches),
+                batches=tuple(map(astuple, batches)),
                 is_whole=is_whole,
             )
         )

@@ -259,7 +259,7 @@ def _read_batches(
 
 def _singles(whole: StoredBatch, start: int, stop: int) -> Iterator[StoredBatch]:
     for single in pieces.singles((whole.base_offset, whole.log_time, whole.data), start, stop):
-        yield whole._replace(base_offset=single.base_offset, count=1, data=single.data)
+        yield whole.single(single.base_offset, single.data)
 
 
 def _without_last_singles(found: list[StoredBatch]) -> list[StoredBatch]:

@@ -29,7 +29,7 @@ from raftq.batch import Batch
 from raftq.errors import RaftqError
 from raftq.host import Group
 from raftq.host.history import AuditHistory, complement
-from raftq.ids import Micros, Offset
+from raftq.ids import Micros
 from raftq.queue.state.partition import Partition
 from raftq.server.context import machine_of
 from raftq.storage.kept.splitting import is_sparse
@@ -112,4 +112,4 @@ def _singles(
     for start, stop in ranges:
         for offset in range(start, stop):
             data = messages.single(offset - whole.base_offset)
-            yield whole._replace(base_offset=Offset(offset), count=1, data=data)
+            yield whole.single(offset, data)

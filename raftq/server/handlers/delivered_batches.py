@@ -8,7 +8,6 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, pairwise
-from operator import attrgetter
 from typing import Final, NamedTuple, cast
 
 from raftq import batch
@@ -27,7 +26,6 @@ from raftq.wire import reading, requests
 
 _NO_LIMIT: Final = 1 << 62
 _AFTER_FLAGS: Final = 4
-_DATA: Final = attrgetter("data")
 
 _EXCERPT_FROM_BYTES: Final = 32 * 1024
 _EXCERPT_MESSAGES: Final = 128
@@ -125,7 +123,7 @@ def stored(
     batches = choose(group, deliveries, recent, min(room, _WHOLE_BYTES_MAX))
     if batches is None:
         return requests.Delivered(_as_sent(deliveries), _excerpts(group, deliveries))
-    return requests.Delivered(_as_sent(deliveries), tuple(batches))
+    return requests.Delivered(_as_sent(deliveries), reading.LazyBatches(batches))
 
 
 def _is_filtered(group: Group, delivery: Delivery) -> bool:
@@ -147,13 +145,13 @@ def _by_partition(deliveries: tuple[Delivery, ...]) -> list[tuple[Delivery, list
 
 def _matching_batches(
     group: Group, deliveries: tuple[Delivery, ...], recent: OpenBatches, room: int
-) -> list[reading.StoredBatch] | None:
+) -> list[reading.BatchFields] | None:
     """The batches for a filtered subscription; None if they do not fit in `room`.
 
     They end early once enough is unpacked, and the client then requeues the other messages. That keeps the
     lowest offsets, so it returns None instead if others come first, as those of a higher priority do.
     """
-    batches: list[reading.StoredBatch] = []
+    batches: list[reading.BatchFields] = []
     size = unpacked_size = 0
     for delivery, ranges in _by_partition(deliveries):
         for found, whole, wanted in _batches_of(group, delivery, ranges, recent):
@@ -165,9 +163,11 @@ def _matching_batches(
                         return batches if all(map(_is_ascending, deliveries)) else None
                 with suppress(RaftqError):  # A batch that cannot be rebuilt can still go whole.
                     whole = whole or _opened(found)
-                    rows = [_excerpt_row(rows[0], whole, each) for each in excerpts]
+                    rows = [
+                        _excerpt_row(delivery.partition, found, whole, each) for each in excerpts
+                    ]
                     recent.keep(group, delivery, found, whole)
-            size += sum(map(batch.unpacked_bytes, map(_DATA, rows)))
+            size += _unpacked_bytes(rows)
             if size > room:
                 return None
             batches += rows
@@ -199,10 +199,10 @@ def _batches_of(
 
 
 def _excerpt_row(
-    row: reading.StoredBatch, whole: batch.Batch, ranges: list[Positions]
-) -> reading.StoredBatch:
-    first = Offset(row.base_offset + ranges[0][0])
-    return reading.StoredBatch(row.partition, first, row.log_time, whole.excerpt(ranges))
+    partition: Partition, found: StoredBatch, whole: batch.Batch, ranges: list[Positions]
+) -> reading.BatchFields:
+    first = Offset(found.base_offset + ranges[0][0])
+    return partition, first, found.log_time, whole.excerpt(ranges)
 
 
 def _opened(found: StoredBatch) -> batch.Batch:
@@ -212,9 +212,9 @@ def _opened(found: StoredBatch) -> batch.Batch:
 
 def _whole_or_cut_batches(
     group: Group, deliveries: tuple[Delivery, ...], recent: OpenBatches, room: int
-) -> list[reading.StoredBatch] | None:
+) -> list[reading.BatchFields] | None:
     """The batches for a subscription without a filter; None if they do not fit in `room`."""
-    batches: list[reading.StoredBatch] = []
+    batches: list[reading.BatchFields] = []
     size = 0
     for delivery, ranges in _by_partition(deliveries):
         at = read_until = 0
@@ -236,22 +236,25 @@ def _whole_or_cut_batches(
                 found = read[edge]
                 first, data = _excerpt(found, start, ranges[last][1], whole)
                 if data is not found.data:
-                    rows[edge] = reading.StoredBatch(
-                        delivery.partition, first, found.log_time, data
-                    )
+                    rows[edge] = (delivery.partition, first, found.log_time, data)
                     if known is None and len(read) == 1:
                         recent.keep(group, delivery, found, _opened(found))
-            size += sum(map(batch.unpacked_bytes, map(_DATA, rows)))
+            size += _unpacked_bytes(rows)
             batches += rows
             if size > room:
                 return None
     return batches
 
 
-def _whole_batches(partition: Partition, found: list[StoredBatch]) -> list[reading.StoredBatch]:
+def _whole_batches(partition: Partition, found: list[StoredBatch]) -> list[reading.BatchFields]:
     """The batches as the rows of a response."""
-    new, row = tuple.__new__, reading.StoredBatch
-    return [new(row, (partition, each.base_offset, each.log_time, each.data)) for each in found]
+    return [(partition, each.base_offset, each.log_time, each.data) for each in found]
+
+
+def _unpacked_bytes(rows: list[reading.BatchFields]) -> int:
+    """The rows' uncompressed size. Only a compressed batch costs a call."""
+    unpacked, codec_at = batch.unpacked_bytes, batch.CODEC_AT
+    return sum([unpacked(data) if data[codec_at] else len(data) for _, _, _, data in rows])
 
 
 def _excerpt(

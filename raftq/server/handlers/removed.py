@@ -85,29 +85,26 @@ def _retained_parts(
     start = max(base, start)
     stop = _end_of(stored)
     if not removed.overlaps(base, stop):
-        return [_copied(stored)], size
+        return [stored.copied()], size
     if removed.first_missing(start) >= stop:
         return [], size
     retained = stop - start - removed.count_between(start, stop)
     # The headers alone often decide it, and then no column is read.
     if not _are_singles_better(retained, singles_bytes=retained * HEADER_BYTES, batch_bytes=size):
-        return [_copied(stored)], size
+        return [stored.copied()], size
     positions: list[int] = []
     for low, high in removed.missing(start, stop):
         positions += range(low - base, high - base)
     header = read_header(stored.data)
     singles_bytes = singles_size(stored.data, header, positions)
     if not _are_singles_better(retained, singles_bytes=singles_bytes, batch_bytes=size):
-        return [_copied(stored)], size
+        return [stored.copied()], size
     try:
         batch = Batch(stored.data, header)
     except RaftqError:
         # The client may have a codec that this node lacks, and reports an invalid payload itself.
-        return [_copied(stored)], size
-    singles = (
-        stored._replace(base_offset=Offset(base + position), count=1, data=batch.single(position))
-        for position in positions
-    )
+        return [stored.copied()], size
+    singles = (stored.single(base + position, batch.single(position)) for position in positions)
     return singles, len(batch.data) + len(positions) * _SINGLE_WORK_BYTES
 
 
@@ -117,12 +114,6 @@ def _are_singles_better(count: int, *, singles_bytes: int, batch_bytes: int) -> 
         return True
     saving = batch_bytes - singles_bytes
     return saving >= max(batch_bytes // 2, count * _SINGLE_SAVING_MIN)
-
-
-def _copied(stored: StoredBatch) -> StoredBatch:
-    """Copy a batch out of its read buffer, which would keep more in memory than the READ has reserved."""
-    base_offset, count, index, log_time, data = stored
-    return StoredBatch(base_offset, count, index, log_time, bytes(data))
 
 
 def with_removed(

@@ -50,4 +50,4 @@ def _readable_parts(partition: Partition, stored: StoredBatch, start: int) -> It
     for low, high in withheld.missing(start, stop):
         for offset in range(low, high):
             single = batch.single(offset - stored.base_offset)
-            yield stored._replace(base_offset=Offset(offset), count=1, data=single)
+            yield stored.single(offset, single)

@@ -96,7 +96,7 @@ def check_bodies(replicas: Mapping[str, Group]) -> None:
             if (single := singles.get((key, offset))) is None:
                 continue
             data = Batch(whole.data).single(position)
-            if single != whole._replace(base_offset=offset, count=1, data=data):
+            if single != whole.single(offset, data):
                 raise ViolationError(
                     f"queue {key.queue}, partition {key.partition}: a single differs from its batch "
                     f"at offset {offset}"
@@ -116,6 +116,6 @@ def _passed_batches(
     while found := replica.log.batches(*where, start, kept.passed, MIB, records_damage=False):
         for batch in found:
             skip_to(batch.base_offset)
-            yield batch._replace(data=bytes(batch.data))
+            yield batch.copied()
             start = Offset(batch.base_offset + batch.count)
     skip_to(kept.passed)

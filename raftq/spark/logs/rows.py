@@ -14,6 +14,7 @@ from itertools import groupby, repeat
 from typing import Final, NamedTuple
 
 import numpy as np
+from msgspec.structs import astuple
 from xxhash import xxh3_64
 
 from raftq import batch
@@ -181,7 +182,7 @@ def publishes(row: EntryRow) -> list[Publish]:
         flags = arrival | batch.IMPORTED if row.chunk.is_arriving else arrival
         return [
             (Stamp(queue, partition, offset, count, flags, log_time), memoryview(data), False)
-            for offset, count, _, log_time, data in row.kept
+            for offset, count, _, log_time, data in map(astuple, row.kept)
         ]
     return [] if row.found is None else entry_publishes(row.found.entry)
 

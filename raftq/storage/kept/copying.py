@@ -364,12 +364,12 @@ def _live_batches_of(
             if not is_publish or len(body) < batch.HEADER_BYTES:
                 continue
             stamp = batch.read_stamp(header)
-            # This runs for every batch, so `tuple.__new__` builds the records without a Python call.
+            # This runs for every batch, so `tuple.__new__` builds the key without a Python call.
             key = tuple.__new__(PlacementKey, (stamp.queue, stamp.partition, stamp.arrival))
             start = stamp.base_offset
             offsets = live.get(key)
             if offsets is not None and offsets.overlaps(start, start + stamp.count):
                 log_time = published_at(stamp, entry.log_time)
-                fields = (start, stamp.count, entry.index, log_time, bytes(body))
-                batches_by_key.setdefault(key, []).append(tuple.__new__(StoredBatch, fields))
+                found = StoredBatch(start, stamp.count, entry.index, log_time, bytes(body))
+                batches_by_key.setdefault(key, []).append(found)
     return batches_by_key

@@ -17,7 +17,7 @@ Rules:
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing
-from itertools import accumulate, compress, repeat
+from itertools import accumulate, compress, starmap
 from operator import attrgetter, ne
 from typing import Final, NamedTuple
 
@@ -311,8 +311,7 @@ class KeptFiles:
         """Read and verify the batches of a slice."""
         table = part.table
         rows = slice(part.low, part.high)
-        # This is on the read path. `tuple.__new__` builds each StoredBatch without a Python call,
-        # so these columns must be in the order of its fields.
+        # These columns must be in the order of the fields of StoredBatch.
         fields = zip(
             table.bases[rows],
             table.counts[rows],
@@ -321,7 +320,7 @@ class KeptFiles:
             self._verified_bodies(part),
             strict=True,
         )
-        return list(map(tuple.__new__, repeat(StoredBatch), fields))
+        return list(starmap(StoredBatch, fields))
 
     def _pieces_of(self, key: PlacementKey) -> _PartitionPieces:
         return self._arrivals.get((key.queue, key.partition), {}).get(key.arrival, _NO_PIECES)

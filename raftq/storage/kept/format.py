@@ -147,12 +147,11 @@ class PieceBuilder:
         """The offset after the last batch."""
 
     def add(self, batch: StoredBatch) -> None:
-        # This runs for every kept batch, and unpacking is faster than reading fields by name.
-        base, count, index, log_time, data = batch
+        base, count, log_time, data = batch.base_offset, batch.count, batch.log_time, batch.data
         bases, counts, indexes, times, lengths, checksums = self._columns
         bases.append(base)
         counts.append(count)
-        indexes.append(index)
+        indexes.append(batch.index)
         times.append(log_time)
         lengths.append(len(data))
         checksums.append(xxh3_64_intdigest(data))

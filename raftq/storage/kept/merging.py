@@ -136,7 +136,7 @@ def _wanted_copies(
 ) -> list[StoredBatch]:
     """Copy the live batches, so that buffering one does not hold the whole read in memory."""
     return [
-        batch._replace(data=bytes(batch.data))
+        batch.copied()
         for batch in batches
         if live.overlaps(batch.base_offset, batch.base_offset + batch.count)
         and batch.base_offset not in shadowed

@@ -14,7 +14,7 @@ from xxhash import xxh3_64_intdigest
 from raftq import batch
 from raftq.env import Disk
 from raftq.errors import Corrupted, RaftqError
-from raftq.ids import Index, Offset
+from raftq.ids import Index, Micros, Offset
 from raftq.limits import MIB
 from raftq.storage.bit_flips import correct_bit
 from raftq.storage.entry_search import read_around_errors
@@ -55,8 +55,9 @@ def intact_batches(stored: OfflineFile, number: int) -> Iterator[tuple[Placement
         for row, position in enumerate(table.positions):
             data = file.read(position, table.lengths[row])
             if xxh3_64_intdigest(data) == table.checksums[row]:
-                fields = table.bases[row], table.counts[row], table.indexes[row], table.times[row]
-                yield piece.key, StoredBatch._make((*fields, data))
+                base, index = Offset(table.bases[row]), Index(table.indexes[row])
+                log_time = Micros(table.times[row])
+                yield piece.key, StoredBatch(base, table.counts[row], index, log_time, data)
 
 
 def _pieces(file: _FileInMemory, number: int) -> list[KeptPiece]:

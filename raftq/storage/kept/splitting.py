@@ -212,8 +212,7 @@ class BatchSplitter:
         )
         for position in positions:
             data = whole.single(position)
-            offset = Offset(stored.base_offset + position)
-            single = StoredBatch(offset, 1, stored.index, stored.log_time, data)
+            single = stored.single(stored.base_offset + position, data)
             yield from self._writer.add(key, [single])
             yield from self._spend(_SINGLE_COST_BYTES + len(data))
         return True
