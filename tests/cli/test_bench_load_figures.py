@@ -8,6 +8,8 @@ import pytest
 from raftq.bench.load.histogram import Histogram
 from raftq.bench.load.ledger import ConsumerLedger, Ledger
 from raftq.bench.load.meter import Meter
+from raftq.bench.load.protocol import Share
+from raftq.bench.load.workload import Workload
 
 
 @pytest.mark.parametrize(
@@ -88,3 +90,13 @@ def test_only_an_overtaken_message_of_the_same_producer_and_lane_is_reordered():
     assert (ledger.reordered, ledger.duplicated) == (0, 1)
     consumer.deliver(0, 4, "a")
     assert ledger.reordered == 1
+
+
+@pytest.mark.parametrize(("producers", "consumers"), [(1, 1), (7, 1), (1, 7), (5, 4), (0, 3), (3, 0)])
+def test_each_client_runs_once_and_producers_share_no_generator_with_consumers(producers, consumers):
+    workload = Workload(producers=producers, consumers=consumers, backlog=1)
+    for count in range(1, producers + consumers + 1):
+        shares = [Share(workload, None, ("queue",), number, count) for number in range(count)]
+        numbers = [each for s in shares for each in (*s.producers, *s.consumers, *s.fillers)]
+        assert sorted(numbers) == list(range(producers + consumers + 1))
+        assert count == 1 or all(bool(s.producers) != bool(s.consumers) for s in shares)

@@ -5,6 +5,7 @@ import gc
 import time
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack, suppress
+from itertools import cycle
 from typing import Any, Final
 
 from raftq.bench.load.bodies import Bodies
@@ -19,6 +20,8 @@ from raftq.task_groups import cancel_all
 
 _CLIENTS_MAX: Final = 1_000
 """Of all generators together. Further producers and consumers share clients."""
+_PROBED_PARTITIONS_MAX: Final = 32
+"""Enough to meet every leader of most clusters."""
 
 
 async def generate(share: Share, channel: Channel, clock: Clock = time.monotonic) -> None:
@@ -53,6 +56,7 @@ class _Generator:
             body_pool=workload.body_pool,
         )
         self._clients: dict[int, AsyncClient] = {}
+        self._client_slots = cycle(range(max(_CLIENTS_MAX // share.count, 1)))
         self._open_clients = AsyncExitStack()
         self._senders: list[Sender] = []
         self._consumers: list[tuple[Consumer[Any], int]] = []
@@ -90,34 +94,32 @@ class _Generator:
         if not task.cancelled():
             self._failure = task.exception() or self._failure
 
-    def _own(self, first: int, count: int) -> list[int]:
-        """Return this generator's part of `count` numbers that begin with `first`."""
-        share = self._share
-        return [each for each in range(first, first + count) if each % share.count == share.number]
-
     async def _prepare(self) -> None:
-        """Producers are numbered first, then consumers, and then one filler for each queue."""
         workload = self._workload
-        for number in self._own(0, workload.all_producers):
+        for number in self._share.producers:
             self._senders.append(await self._sender(number, number // workload.producers))
-        for number in self._own(workload.all_producers, workload.all_consumers):
+        for number in self._share.consumers:
             await self._add_consumer(number)
         first_filler = workload.all_producers + workload.all_consumers
-        for number in self._own(first_filler, min(workload.queues, workload.backlog)):
+        for number in self._share.fillers:
             queue = number - first_filler
             filler = await self._sender(number, queue)
             await filler.fill(len(range(queue, workload.backlog, workload.queues)))
         gc.freeze()  # A full collection over hundreds of clients would show up as latency.
 
-    async def _client(self, number: int) -> AsyncClient:
-        slot = number // self._share.count % max(_CLIENTS_MAX // self._share.count, 1)
+    async def _next_client(self, queue: int) -> AsyncClient:
+        """Return a client that has logged in to the queue's leaders, so that no message waits for that."""
+        slot = next(self._client_slots)
         if slot not in self._clients:
             client = self._share.target.client()
             self._clients[slot] = await self._open_clients.enter_async_context(client)
+        partitions = range(min(self._workload.partitions, _PROBED_PARTITIONS_MAX))
+        places = [(partition, 0) for partition in partitions]
+        await self._clients[slot].message_status(self._share.queues[queue], places)
         return self._clients[slot]
 
     async def _sender(self, number: int, queue: int) -> Sender:
-        client = await self._client(number)
+        client = await self._next_client(queue)
         producer = await client.producer(self._share.queues[queue]).open()
         return Sender(producer, number, self._workload, self._bodies, self._meter)
 
@@ -125,7 +127,7 @@ class _Generator:
         workload = self._workload
         position = (number - workload.all_producers) // workload.consumers
         queue, subscription = divmod(position, workload.subscriptions)
-        client = await self._client(number)
+        client = await self._next_client(queue)
         consumer = client.consumer(
             self._share.queues[queue],
             subscription=subscription_name(subscription),

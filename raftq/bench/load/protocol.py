@@ -35,13 +35,44 @@ class Target:
 
 
 class Share(NamedTuple):
-    """The work of one generator: every `count`-th producer and consumer, beginning with `number`."""
+    """The work of generator `number` of `count`.
+
+    The load's producers are numbered first, then its consumers, and then a filler for each queue.
+    """
 
     workload: Workload
     target: Target
     queues: tuple[str, ...]
     number: int
     count: int  # type: ignore[assignment]  # Shadows tuple.count.
+
+    @property
+    def producers(self) -> range:
+        return self._part(range(self.workload.all_producers), range(self._sending_generators()))
+
+    @property
+    def consumers(self) -> range:
+        first = self.workload.all_producers
+        receiving = range(min(self._sending_generators(), self.count - 1), self.count)
+        return self._part(range(first, first + self.workload.all_consumers), receiving)
+
+    @property
+    def fillers(self) -> range:
+        workload = self.workload
+        first = workload.all_producers + workload.all_consumers
+        needed = min(workload.queues, workload.backlog)
+        return self._part(range(first, first + needed), range(self.count))
+
+    def _sending_generators(self) -> int:
+        """About half. The others receive, because busy producers would starve consumers beside them."""
+        workload = self.workload
+        wanted = max((self.count + 1) // 2, self.count - workload.all_consumers)
+        return min(wanted, workload.all_producers)
+
+    def _part(self, numbers: range, generators: range) -> range:
+        if self.number not in generators:
+            return range(0)
+        return numbers[generators.index(self.number) :: len(generators)]
 
 
 class Poll(NamedTuple):

@@ -41,8 +41,8 @@ _KEY_BYTES: Final = 32
 
 
 def default_generators() -> int:
-    """Half of this machine's cores, because the nodes may need the others."""
-    return min(max(len(os.sched_getaffinity(0)) // 2, 1), _GENERATORS_BY_DEFAULT_MAX)
+    """Half of this machine's cores, because the nodes may need the others; but one for each role."""
+    return min(max(len(os.sched_getaffinity(0)) // 2, 2), _GENERATORS_BY_DEFAULT_MAX)
 
 
 async def run_load(

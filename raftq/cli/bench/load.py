@@ -82,7 +82,7 @@ Generators = Annotated[
     typer.Option(
         min=1,
         max=_GENERATORS_MAX,
-        help="Processes that share the producers and consumers. Default: half of the cores, up to 8.",
+        help="Processes that share the producers and consumers. Default: half of the cores, from 2 to 8.",
     ),
 ]
 Plots = Annotated[

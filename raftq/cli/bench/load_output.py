@@ -125,7 +125,7 @@ def _latency_line(name: str, histogram: Histogram) -> str:
 def _conclusions(report: Report) -> Iterator[str]:
     workload = report.workload
     if report.kept_up and not report.lost and workload.rate is not None:
-        yield f"The cluster carried {workload.rate:,.10g} messages per second."
+        yield f"The cluster carried the load of {workload.rate:,.10g} per second."
     if not report.producers_kept_up and workload.rate is not None:
         yield (
             f"The load was not carried: {report.sent_per_second:,.0f} of {workload.rate:,.10g} "
