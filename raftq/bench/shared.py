@@ -1,25 +1,35 @@
 """The default cases of `raftq bench run`, which share one cluster: local nodes, or one at a URL.
 
-The publishing cases are those of `raftq bench compare`. The drains are simpler than its own: they
-wait for each acknowledgement, as most programs do. Node costs cover a whole case, with its setup.
+Each is a workload of `raftq bench load`, except "drain", which receives and acknowledges whole batches.
+Node costs cover a whole case, with its setup.
 """
 
 import secrets
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from raftq.bench.brokers.driver import Driver, PublisherLink, WorkloadParameters
-from raftq.bench.brokers.ours import RECEIVE_MESSAGES, Raftq, RaftqPublisher
+from raftq.bench.brokers.job_queue import BATCHES_IN_FLIGHT
+from raftq.bench.brokers.ours import RECEIVE_MESSAGES, Raftq
+from raftq.bench.brokers.ours_jobs import BATCH_MESSAGES
 from raftq.bench.brokers.processes import ResourceUsage
-from raftq.bench.cases import CASES, BenchCase
-from raftq.bench.metering import CaseResult, costs_row
-from raftq.bench.results import Row, Stopwatch, row_of
+from raftq.bench.load.protocol import Target
+from raftq.bench.load.report import Report
+from raftq.bench.load.run import run_load
+from raftq.bench.load.workload import Workload
+from raftq.bench.metering import costs_row
+from raftq.bench.results import Measurement, Row, Stopwatch, row_of
 from raftq.bench.tasks import in_batches, receive_and_ack
-from raftq.client.client import AsyncClient
+from raftq.bench.workloads import WARM_UP_SHARE
 from raftq.client.transport.url import parse_url
-from raftq.errors import QueueNotFound
+from raftq.errors import QueueNotFound, RaftqError
+
+_SMALL_BYTES: Final = 100
+_CONTENT: Final = b"x"
+_DRAIN_SECONDS_MAX: Final = 86_400
+_PERCENTILES: Final = {"p50_ms": 50, "p99_ms": 99, "p999_ms": 99.9}
 
 
 class SharedRaftq(Raftq):
@@ -62,12 +72,19 @@ class SharedRaftq(Raftq):
             self._has_queue = True
             await client.create_queue(self.queue, partitions=1)
 
-    async def publisher(self, work: WorkloadParameters, _queue: int = 0) -> PublisherLink:
-        client = self.client(ledger=None if work.in_flight == 1 else self._ledger)
-        return RaftqPublisher(await client.connect(), self.queue, work.message_bytes)
-
-    async def count_syncs(self) -> None:
-        """Count nothing: in a workload, that would add connections to the costs of its case."""
+    async def run(self, workload: Workload) -> Report:
+        """Run the workload from one process. Raises: RaftqError, also if a message went missing."""
+        options = {
+            "tls_ca": self._nodes.tls_ca if self._nodes else None,
+            "ledger": self._ledger if workload.batch > 1 else None,
+        }
+        target = Target(self.url, options=options)
+        report = await run_load(workload, target, generators=1, prepared=(self.queue,))
+        if report.failed:
+            raise RaftqError(f"{report.failed:,} sends failed, the first with {report.failure}")
+        if report.lost:
+            raise RaftqError(f"{report.lost:,} acknowledged messages were lost")
+        return report
 
     async def totals(self) -> tuple[ResourceUsage, int]:
         """The costs and syncs of local nodes so far."""
@@ -83,42 +100,74 @@ class SharedRaftq(Raftq):
         return row | costs_row(spent, messages)
 
 
-async def _ack_each(client: AsyncClient, queue: str, messages: int, *, batch: int) -> None:
-    async with client.consumer(queue, prefetch=batch) as consumer:
-        async for message in consumer:
-            await message.ack()
-            messages -= 1
-            if not messages:
-                break
+def _row(report: Report, messages: int, seconds: float) -> Row:
+    size = messages * report.workload.message_size
+    return row_of(Measurement(messages, size, seconds, report.strains[0].cpu_seconds))
 
 
-async def _drain(
-    broker: Driver, work: WorkloadParameters, seconds: float, *, each: bool
-) -> CaseResult:
-    """Acknowledge a backlog in batches, or with `each` message by message in `async for`."""
-    assert isinstance(broker, SharedRaftq)
-    batch, queue = RECEIVE_MESSAGES, broker.queue
-    backlog = max(int(seconds * (100_000 if each else 200_000)) // batch, 1) * batch
-    bodies = [b"x" * work.message_bytes] * batch
-    await broker.prepare()
+async def _publish(broker: SharedRaftq, seconds: float, **shape: Any) -> Row:
+    warm_up = seconds * WARM_UP_SHARE
+    workload = Workload(**shape, consumers=0, payload=_CONTENT, warm_up=warm_up, seconds=seconds)
+    report = await broker.run(workload)
+    if not report.sent_per_second:  # On a slow link or disk, all acknowledgements come later.
+        return _row(report, report.sent, report.timeline[-1].second)
+    row = _row(report, round(report.sent_per_second * seconds), seconds)
+    if workload.in_flight == 1:
+        row |= {name: report.acknowledge.percentile_ms(at) for name, at in _PERCENTILES.items()}
+    return row
+
+
+def _backlog(messages: float) -> int:
+    """Round down to whole batches, but to at least one."""
+    return max(int(messages) // RECEIVE_MESSAGES, 1) * RECEIVE_MESSAGES
+
+
+async def _drain_each(broker: SharedRaftq, seconds: float) -> Row:
+    workload = Workload(
+        message_size=_SMALL_BYTES,
+        payload=_CONTENT,
+        producers=0,
+        backlog=_backlog(seconds * 100_000),
+        prefetch=RECEIVE_MESSAGES,
+        seconds=_DRAIN_SECONDS_MAX,
+    )
+    report = await broker.run(workload)
+    return _row(report, report.received, report.received / report.received_per_second)
+
+
+async def _drain_batches(broker: SharedRaftq, seconds: float) -> Row:
+    batch, queue, backlog = RECEIVE_MESSAGES, broker.queue, _backlog(seconds * 200_000)
+    bodies = [_CONTENT * _SMALL_BYTES] * batch
     async with broker.client() as client:
         await in_batches(lambda _: client.send_many(queue, bodies), backlog, batch=batch)
         watch = Stopwatch()
-        await (_ack_each if each else receive_and_ack)(client, queue, backlog, batch=batch)
-        return CaseResult(watch.measured(backlog, backlog * work.message_bytes))
+        await receive_and_ack(client, queue, backlog, batch=batch)
+        return row_of(watch.measured(backlog, backlog * _SMALL_BYTES))
 
 
-_PUBLISHING: Final = ("publish-100", "publish-1k", "publish-16k", "publishers-1", "publishers-64")
-SHARED: Final = {
-    **{name: CASES[name] for name in _PUBLISHING},
-    "drain": BenchCase(CASES["drain"].work, partial(_drain, each=False)),
-    "drain-each": BenchCase(CASES["drain"].work, partial(_drain, each=True)),
+_Case = Callable[[SharedRaftq, float], Awaitable[Row]]
+
+
+def _batches_of(message_size: int) -> _Case:
+    batch = BATCH_MESSAGES[message_size]
+    in_flight = BATCHES_IN_FLIGHT * batch
+    return partial(_publish, message_size=message_size, batch=batch, in_flight=in_flight)
+
+
+SHARED: Final[dict[str, _Case]] = {
+    "publish-100": _batches_of(_SMALL_BYTES),
+    "publish-1k": _batches_of(1_024),
+    "publish-16k": _batches_of(16_384),
+    "publishers-1": partial(_publish, message_size=_SMALL_BYTES, producers=1, in_flight=1),
+    "publishers-64": partial(_publish, message_size=_SMALL_BYTES, producers=64, in_flight=1),
+    "drain": _drain_batches,
+    "drain-each": _drain_each,
 }
 
 
 async def measure(broker: SharedRaftq, seconds: float, name: str) -> Row:
     """Run one case."""
     before = await broker.totals()
-    measured = (await SHARED[name].measure(broker, seconds)).measured
-    row = {"tls": parse_url(broker.url).tls} | row_of(measured)
-    return row | await broker.costs_since(before, measured.messages)
+    await broker.prepare()
+    row = {"tls": parse_url(broker.url).tls} | await SHARED[name](broker, seconds)
+    return row | await broker.costs_since(before, row["messages"])

@@ -5,7 +5,8 @@ A body begins with a stamp, which identifies the message and holds the time for 
 
 import os
 import struct
-from itertools import cycle
+from itertools import cycle, repeat
+from operator import add
 from typing import Final
 
 from raftq.limits import MIB
@@ -39,6 +40,11 @@ class Bodies:
 
     def make(self, producer: int, sequence: int, scheduled: float) -> bytes:
         return _STAMP.pack(producer << _SEQUENCE_BITS | sequence, scheduled) + next(self._contents)
+
+    def make_many(self, producer: int, sequences: range, scheduled: float) -> list[bytes]:
+        first = producer << _SEQUENCE_BITS | sequences.start
+        stamps = map(_STAMP.pack, range(first, first + len(sequences)), repeat(scheduled))
+        return list(map(add, stamps, self._contents))
 
 
 def read_stamp(body: bytes) -> tuple[int, int, float]:

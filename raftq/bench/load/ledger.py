@@ -28,6 +28,14 @@ class SequenceSet:
         self._bits[position] = before | bit
         return not before & bit
 
+    def add_range(self, sequences: range) -> None:
+        first, end = sequences.start >> 3, (sequences.stop + 7) >> 3
+        if end > len(self._bits):
+            self._bits.extend(bytes(end - len(self._bits) + _GROWTH_BYTES))
+        added = ((1 << len(sequences)) - 1) << (sequences.start & 7)
+        bits = int.from_bytes(self._bits[first:end], "little") | added
+        self._bits[first:end] = bits.to_bytes(end - first, "little")
+
     def update(self, other: "SequenceSet") -> None:
         length = max(len(self._bits), len(other._bits))  # noqa: SLF001 - the same class.
         self._bits = bytearray((int(self) | int(other)).to_bytes(length, "little"))

@@ -10,18 +10,18 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Final
 
 from raftq.bench.load.bodies import UNSCHEDULED
 from raftq.bench.load.histogram import Histogram
 from raftq.bench.load.ledger import Ledger
+from raftq.env.process import thread_times
+from raftq.limits import SECOND
 
 Clock = Callable[[], float]
 """Returns the coordinator's `time.monotonic()`."""
 
 _PROBE_SECONDS: Final = 0.01
-_SCHEDULER_STATISTICS: Final = Path("/proc/thread-self/schedstat")
 
 
 @dataclass(slots=True)
@@ -67,6 +67,7 @@ class Tally:
 class Strain:
     """How hard one generator worked during the measured seconds."""
 
+    cpu_seconds: float = 0.0
     busy_share: float = 0.0
     """The part of the time in which it ran, or waited for a core."""
     delay: Histogram = field(default_factory=Histogram)
@@ -108,13 +109,16 @@ class Meter:
     async def watch_strain(self) -> None:
         """Probe the event loop until the measured seconds end. A pause delays every probe that it covers."""
         began, busy_before = self.clock(), _busy_seconds()
+        cpu_before = time.process_time()
         due = began + _PROBE_SECONDS
         while due < self._until:
             await asyncio.sleep(due - self.clock())
             now, busy = max(self.clock(), due), _busy_seconds()
             if now < self._from:
                 began, busy_before, due = now, busy, now + _PROBE_SECONDS
+                cpu_before = time.process_time()
                 continue
+            self.strain.cpu_seconds = time.process_time() - cpu_before
             self.strain.busy_share = min((busy - busy_before) / (now - began), 1)
             while due <= now:
                 self.strain.delay.record(now - due)
@@ -123,8 +127,5 @@ class Meter:
 
 def _busy_seconds() -> float:
     """Return how long this thread has run or waited for a core. Some kernels do not report the waits."""
-    try:
-        waited_nanos = int(_SCHEDULER_STATISTICS.read_bytes().split()[1])
-    except OSError:
-        waited_nanos = 0
-    return time.thread_time() + waited_nanos / 1e9
+    times = thread_times()
+    return (times.running_micros + times.waiting_micros) / SECOND

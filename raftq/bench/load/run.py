@@ -6,6 +6,7 @@ import os
 import secrets
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any, Final
 
@@ -52,13 +53,17 @@ async def run_load(
     launcher: Launcher = local_processes,
     generators: int | None = None,
     on_second: Callable[[Second], None] = lambda _: None,
+    prepared: tuple[str, ...] | None = None,
 ) -> Report:
-    """Run the workload on queues of its own.
+    """Run the workload on queues of its own, or on empty ones that the caller has `prepared`.
 
     Raises: RaftqError if the cluster refuses the load, or if a generator fails.
     """
     count = min(generators or default_generators(), workload.all_producers + workload.all_consumers)
-    async with target.client() as client, own_queues(client, workload) as queues:
+    async with (
+        target.client() as client,
+        nullcontext(prepared) if prepared else own_queues(client, workload) as queues,
+    ):
         if workload.queue_options.get("encrypted"):
             keys = dict.fromkeys(queues, secrets.token_bytes(_KEY_BYTES))
             target = replace(target, options={**target.options, "encryption_keys": keys})

@@ -64,7 +64,7 @@ class Sender:
         while True:
             await self._until_in_flight(room)
             now = self._meter.clock()
-            if now >= end:
+            if now >= end and self._sequence:  # However late it starts, it sends once.
                 return
             await self._send(now)
 
@@ -120,7 +120,7 @@ class Sender:
 
     def _send_batch(self, count: int, scheduled: float) -> None:
         sequences = self._take(count)
-        bodies = [self._bodies.make(self._number, each, scheduled) for each in sequences]
+        bodies = self._bodies.make_many(self._number, sequences, scheduled)
         keys = [self._key(each) for each in sequences] if self._workload.keys else None
         call = asyncio.create_task(self._producer.send_many(bodies, keys=keys))
         self._calls.add(call)
@@ -158,6 +158,5 @@ class Sender:
             if scheduled == UNSCHEDULED or not error.retriable or isinstance(error, StorageFull):
                 self._fatal = error
             return
-        for sequence in sequences:
-            self._acknowledged.add(sequence)
+        self._acknowledged.add_range(sequences)
         self._meter.record(tally.sent, scheduled, len(sequences))
