@@ -20,9 +20,6 @@ from raftq.errors import InvalidArgument, RaftqError
 from raftq.task_groups import cancel_all
 from raftq.wire import operations as ops
 
-WARM_UP_SECONDS: Final = 1.0
-"""The default for a trial, whose first messages meet new connections and new queues."""
-_SECONDS_MIN: Final = 1.0
 _LATENCY_WITHOUT_GOAL: Final = 0.2
 """Without a p99 to hold, syncs are judged against this."""
 
@@ -48,7 +45,7 @@ class RateGoal:
         workload = self.workload
         if workload.backlog:
             raise InvalidArgument("--find-rate starts with empty queues; use --backlog 0")
-        if workload.seconds < _SECONDS_MIN or workload.warm_up < WARM_UP_SECONDS:
+        if min(workload.seconds, workload.warm_up) < rate_search.TRIAL_SECONDS_MIN:
             raise InvalidArgument("--find-rate needs --seconds and --warm-up of at least 1s")
         if self.p99 is not None and self.p99 <= 0:
             raise InvalidArgument("--p99 must be above 0, like 20ms")

@@ -12,6 +12,9 @@ LOWEST_RATE: Final = 10
 """Below it, a trial has too few messages for a p99."""
 PRECISION: Final = 0.1
 """The search ends when a rate has failed that is at most this part above one that held."""
+USUAL_TRIALS: Final = 10
+TRIAL_SECONDS_MIN: Final = 1.0
+"""The shortest warm-up of a trial, and its shortest measurement."""
 
 Verdict = Literal["held", "too slow", "fell behind"]
 

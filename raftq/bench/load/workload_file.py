@@ -3,6 +3,7 @@
 A key that an option overrides is not examined, and a missing key leaves raftq's default.
 """
 
+import os
 from collections.abc import Callable, Mapping
 from difflib import get_close_matches
 from functools import partial
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from raftq.bench.extra import library
+from raftq.bench.load.rate_search import TRIAL_SECONDS_MIN, USUAL_TRIALS
 from raftq.bench.load.workload import RANGES, Workload
 from raftq.errors import InvalidArgument
 from raftq.limits import KIB, MAX_MESSAGE_BYTES, MIB
@@ -51,7 +53,7 @@ class FileWorkload(NamedTuple):
     fields: dict[str, Any]
     """Arguments of `Workload`."""
     seeks_rate: bool
-    """The file asks for the highest sustainable rate, and no option has set one."""
+    """Whether the highest rate is to be found, which a file asks for with a rate of 0."""
 
 
 class _Entry(NamedTuple):
@@ -59,7 +61,9 @@ class _Entry(NamedTuple):
     text: str
 
 
-def read_workload(path: Path, given: Mapping[str, Any]) -> FileWorkload:
+def read_workload(
+    path: Path, given: Mapping[str, Any], *, seeks_rate: bool = False
+) -> FileWorkload:
     """Return the file's workload, overridden by the arguments of `Workload` that are `given`.
 
     Raises: InvalidArgument, which names the key; OSError.
@@ -68,10 +72,6 @@ def read_workload(path: Path, given: Mapping[str, Any]) -> FileWorkload:
     for key, name in _COUNTS.items():
         if key in file and name not in fields:
             fields[name] = file.whole(key, *RANGES[name])
-    for key, name in _MINUTES.items():
-        if key in file and name not in fields:
-            low, high = (seconds / _MINUTE_SECONDS for seconds in RANGES[name])
-            fields[name] = file.number(key, low, high) * _MINUTE_SECONDS
     if "subscriptions" not in fields:
         fields |= _subscriptions(file, given)
     if "keys" not in fields:
@@ -80,10 +80,13 @@ def read_workload(path: Path, given: Mapping[str, Any]) -> FileWorkload:
         fields |= _bodies(file, fields)
     if "backlog" not in fields:
         fields |= _backlog(file, fields)
-    if "rate" in fields or "producerRate" not in file or fields.get("producers") == 0:
-        return FileWorkload(fields, seeks_rate=False)
-    rate = file.number("producerRate", 0, RANGES["rate"][1])
-    return FileWorkload(fields | {"rate": rate or None}, seeks_rate=not rate)
+    if "rate" not in fields and "producerRate" in file and fields.get("producers") != 0:
+        fields["rate"] = file.number("producerRate", 0, RANGES["rate"][1]) or None
+        seeks_rate = seeks_rate or fields["rate"] is None
+    for key, name in _MINUTES.items():
+        if key in file and name not in fields:
+            fields[name] = _seconds(file, key, *RANGES[name], is_for_trial=seeks_rate)
+    return FileWorkload(fields, seeks_rate)
 
 
 class _File:
@@ -104,7 +107,7 @@ class _File:
         return self._entries[key].text if key in self else default
 
     def number(self, key: str, low: float, high: float) -> float:
-        return self._within(key, float, f"a number from {low:,.10g} to {high:,.10g}", low, high)
+        return self._within(key, float, f"a number from {low:.2g} to {high:,.10g}", low, high)
 
     def whole(self, key: str, low: float, high: float) -> int:
         return int(self._within(key, int, f"a whole number from {low:,} to {high:,}", low, high))
@@ -173,6 +176,12 @@ def _read_at_most(path: Path, size: int) -> bytes:
         return file.read(size)
 
 
+def _seconds(file: _File, key: str, low: float, high: float, *, is_for_trial: bool) -> float:
+    """The trials of a search share the file's time."""
+    seconds = file.number(key, low / _MINUTE_SECONDS, high / _MINUTE_SECONDS) * _MINUTE_SECONDS
+    return max(seconds / USUAL_TRIALS, TRIAL_SECONDS_MIN) if is_for_trial else seconds
+
+
 def _subscriptions(file: _File, given: Mapping[str, Any]) -> dict[str, Any]:
     """A queue always has a subscription, so one without consumers stands for none."""
     if "subscriptionsPerTopic" not in file:
@@ -208,7 +217,7 @@ def _payload(file: _File) -> bytes:
     refusal = partial(file.refusal, "payloadFile")
     for folder in Path(), *file.path.absolute().parents:
         path = folder / file.text("payloadFile")
-        if path.is_file():
+        if os.path.isfile(path):  # noqa: PTH113 - pathlib raises for a name that is too long.
             if payload := _read_at_most(path, MAX_MESSAGE_BYTES):
                 return payload
             raise refusal("names an empty file")

@@ -11,8 +11,9 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftq.bench.load import charts
-from raftq.bench.load.find_rate import WARM_UP_SECONDS, FoundRate, RateGoal, find_rate
+from raftq.bench.load.find_rate import FoundRate, RateGoal, find_rate
 from raftq.bench.load.protocol import Target
+from raftq.bench.load.rate_search import TRIAL_SECONDS_MIN
 from raftq.bench.load.report import Report
 from raftq.bench.load.workload import KEY_CHOICES, Workload
 from raftq.bench.load.workload_file import read_workload
@@ -187,10 +188,9 @@ def _plan(
         fields["rate"] = float(parse_rate(fields["rate"], "--rate"))
     fields["queue_options"] = queue_options.given({name: options[name] for name in _QUEUE_FLAGS})
     if file is not None:
-        fields, file_seeks_rate = read_workload(file, fields)
-        seeks_rate = seeks_rate or file_seeks_rate
+        fields, seeks_rate = read_workload(file, fields, seeks_rate=seeks_rate)
     if seeks_rate:
-        goal = RateGoal(Workload(**{"warm_up": WARM_UP_SECONDS} | fields), p99)
+        goal = RateGoal(Workload(**{"warm_up": TRIAL_SECONDS_MIN} | fields), p99)
         return goal.workload, goal
     if p99 is not None:
         raise InvalidArgument("--p99 needs --find-rate")
