@@ -209,6 +209,8 @@ nav:
       - Backup and standby behavior: reference/backup.md
       - Federation behavior: reference/federation.md
       - Load tests: reference/load.md
+      - The search for the highest rate: reference/rate-search.md
+      - Workload files: reference/workload-files.md
   - Internals:
       - Architecture: ARCHITECTURE.md
       - Vocabulary: VOCABULARY.md

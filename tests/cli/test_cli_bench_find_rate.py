@@ -64,12 +64,12 @@ def test_one_pause_does_not_lower_the_result():
 @pytest.mark.parametrize(
     ("second_node", "generator_share", "kind", "said"),
     [
-        ((0.9, 0.0, 0.0), 0.95, "generator", "95% of a core"),
+        ((0.9, 0.0, 0.0), 0.95, "generator", "busy 95%"),
         ((0.9, 0.0, 0.5), 0.3, "core", "node n2, which was busy 90%"),
         ((0.4, 0.5, 0.0), 0.3, "core", "for 50% it waited for a core"),
         ((0.6, 0.0, 0.3), 0.3, "disk", "disk of node n2"),
         ((0.6, 0.0, 0.0), 0.3, "core", "node n2"),
-        ((0.6, 0.0, 0.0), 0.7, "generator", "70% of a core"),
+        ((0.6, 0.0, 0.0), 0.7, "generator", "busy 70%"),
         ((0.2, 0.0, 0.001), 0.1, "unknown", "no core and no disk"),
     ],
 )
@@ -100,7 +100,10 @@ def modelled(monkeypatch):
             figures = {each.name: 0 for each in fields(Report) if each.default is MISSING}
             figures |= {"sent_per_second": workload.rate, "received_per_second": workload.rate}
             figures |= {"acknowledge": Histogram(), "receive": Histogram(), "timeline": ()}
-            figures |= {"workload": workload, "strains": (Strain(cpu_share=workload.rate / 5_000),)}
+            figures |= {
+                "workload": workload,
+                "strains": (Strain(busy_share=workload.rate / 5_000),),
+            }
             figures |= figures_at(workload.rate)
             figures["receive"].record(figures.pop("latency", 0.001))
             return Report(**figures)

@@ -95,7 +95,7 @@ def find_bottleneck(
 
 def _generator(share: float) -> Bottleneck:
     text = (
-        f"the generator, which used {share:.0%} of a core; the cluster may carry more, "
+        f"the generator, which was busy {share:.0%} of the time; the cluster may carry more, "
         "so use more --generators, on cores that no node needs"
     )
     return Bottleneck("generator", None, text)
