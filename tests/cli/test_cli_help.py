@@ -29,7 +29,7 @@ COMMANDS = list(leaves(ROOT))
 
 def test_the_commands_that_scripts_rely_on_are_there():
     expected = """
-        dev, node, gateway, send, receive, tail, top, cluster status, cluster replace, cluster recover, log inspect, log verify, simulate, bench run, bench features, bench move, bench backup, bench fair, bench queues, bench compare,
+        dev, node, gateway, send, receive, tail, top, cluster status, cluster replace, cluster recover, log inspect, log verify, simulate, bench load, bench run, bench features, bench move, bench backup, bench fair, bench queues, bench compare,
         cluster check, cluster rebalance, cluster drain, cluster remove, cluster transfer, cluster what-if, cluster wait-to-stop, cluster log-leases, cluster end-log-lease, cluster abandon, cluster relocate, cluster configure,
         job show, job list, job run, job retry, job cancel, job abort, job schedules,
         audit, analyze, export, replay, demo, queue create, queue list, queue describe, queue update, queue delete,

@@ -190,7 +190,8 @@ def _plan(
     if file is not None:
         fields, seeks_rate = read_workload(file, fields, seeks_rate=seeks_rate)
     if seeks_rate:
-        goal = RateGoal(Workload(**{"warm_up": TRIAL_SECONDS_MIN} | fields), p99)
+        fields.setdefault("warm_up", TRIAL_SECONDS_MIN)
+        goal = RateGoal(Workload(**fields), p99)
         return goal.workload, goal
     if p99 is not None:
         raise InvalidArgument("--p99 needs --find-rate")
