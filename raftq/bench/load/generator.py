@@ -67,7 +67,7 @@ class _Generator:
         self._sending: list[asyncio.Task[None]] | None = None
 
     async def answer(self, request: object) -> Progress | Outcome:
-        """Raises: the error of any producer or consumer."""
+        """Carry out the request. Raises: the error of any producer or consumer."""
         if self._failure is not None:
             raise self._failure
         meter = self._meter

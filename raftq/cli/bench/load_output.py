@@ -80,7 +80,7 @@ def print_charts(paths: Sequence[Path], *, as_json: bool) -> None:
 
 
 def fail_on_loss(report: Report) -> None:
-    """Raises: RaftqError if an acknowledged message was lost."""
+    """Fail the command if an acknowledged message was lost. Raises: RaftqError."""
     if not report.lost:
         return
     causes = report.workload.discarding_options
