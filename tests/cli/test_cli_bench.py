@@ -94,3 +94,16 @@ def test_a_benchmark_says_that_its_nodes_are_local(
         notice = capsys.readouterr().err
     assert said in notice
     assert bool(notice) == is_local
+
+
+def test_the_cases_that_run_as_a_load_keep_their_keys_and_their_ledger(tmp_path):
+    ledger = tmp_path / "ledger.jsonl"
+    cases = "publish-1k", "publishers-1", "drain-each"
+    done = raftq("bench", *cases, "--seconds", 0.2, "--ledger", ledger, "--json", timeout=200)
+    assert done.returncode == 0, done.stderr
+    batched, single, drained = map(json.loads, done.stdout.splitlines())
+    assert batched.keys() == single.keys() == drained.keys()
+    assert {"messages_per_second", "client_us_per_message", "node_syncs", "tls"} <= batched.keys()
+    assert drained["messages"] == 20_000
+    rows = map(json.loads, ledger.read_text().splitlines())
+    assert sum(row.get("count", 0) for row in rows) >= batched["messages"] > 0

@@ -23,6 +23,8 @@ from raftq.launcher.processes import Processes
 GUIDE = Path(__file__).parents[2] / "docs" / "operating" / "capacity.md"
 SLOW_SYNCS = """
 import os, runpy, time
+from raftq.env import disk
+disk._probed_aio = lambda _root: None  # So that threads sync, with this function.
 sync = os.fdatasync
 os.fdatasync = lambda file: (time.sleep(0.03), sync(file))
 runpy.run_module("raftq", run_name="__main__")
@@ -180,5 +182,6 @@ def test_the_guide_on_a_disk_that_is_too_slow_for_its_latency(tmp_path):
     (node,) = found["trials"][-1]["nodes"]
     assert node["running"] > 0
     assert node["in_long_syncs"] > 0
+    assert found["acknowledge_latency"]["p50_ms"] >= 30
     is_machine_busy = found["generator_was_limit"] or node["waiting_for_core"] > 0.3
     assert found["limited_by"] == "disk" or is_machine_busy

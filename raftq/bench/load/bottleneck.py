@@ -74,7 +74,7 @@ def find_bottleneck(
     if is_generator_limit:
         return _generator(generator_share)
     if not nodes:
-        text = "not the generator; the nodes did not report their usage, which needs release 0.9.0"
+        text = "the cluster or the network; the nodes did not report their usage (new in 0.9.0)"
         return Bottleneck("unknown", None, text)
     busiest = max(nodes, key=lambda node: node.busy)
     slowest = max(nodes, key=lambda node: node.in_long_syncs)
