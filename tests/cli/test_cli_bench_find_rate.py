@@ -171,6 +171,7 @@ def test_the_guide_on_a_disk_that_is_too_slow_for_its_latency(tmp_path):
     async def main():
         async with SlowDisks(1, data=tmp_path) as nodes:
             small = ("--url", nodes.url, "--rate", 10, "--seconds", 2, "--json")
+            small += ("--producers", 2, "--consumers", 1, "--partitions", 1)
             return [await asyncio.to_thread(raftq, *step, *small) for step in (peak, highest)]
 
     carried, searched = asyncio.run(main())
