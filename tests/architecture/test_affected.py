@@ -106,6 +106,20 @@ def test_the_import_of_a_moved_module_may_lead_anywhere_in_the_product(tmp_path)
     assert affected(tmp_path, "app/launcher.py", files) == "launch old process"
 
 
+def test_a_computed_import_may_lead_anywhere_in_the_product(tmp_path):
+    files = CHECKOUT | {"tests/test_each.py": "import_module(f'app.{name}')"}
+    assert affected(tmp_path, "app/launcher.py", files) == "each launch process"
+
+
+def test_a_fixture_of_an_installed_plugin_needs_no_import(tmp_path):
+    plugin = {
+        "pyproject.toml": "[project.entry-points.pytest11]\napp = 'app.plugin'",
+        "app/plugin.py": "def cluster():\n    import app.launcher",
+        "tests/test_fixture.py": "def test_it(cluster): pass",
+    }
+    assert affected(tmp_path, "app/launcher.py", CHECKOUT | plugin) == "fixture launch process"
+
+
 def test_every_kind_of_change_counts_but_not_later_work_on_the_base(tmp_path):
     names = ("committed", "staged", "edited ü", "deleted", "renamed", "same")
     write(tmp_path, {".gitignore": "ignored"} | {name: name for name in names})

@@ -6,6 +6,7 @@ The product is any package at the top of the checkout. It uses nothing outside i
 """
 
 import re
+import tomllib
 from collections import defaultdict
 from enum import Enum
 from pathlib import PurePosixPath
@@ -23,6 +24,9 @@ TABLES = frozenset(("raftq/compat.py", "tests/support/affected/graph.py"))
 
 CHECKED_SUFFIXES = (".py", ".md", ".toml", ".yml")
 """What a script reads that gives `.` to a checker: source, pages and the checkers' settings."""
+
+RUNS_ANYTHING = frozenset(("executable", "import_module", "iter_modules", "runpy", "walk_packages"))
+"""A test with one of these starts Python or computes a module's name, so it can run the whole product."""
 
 TOP = PurePosixPath()
 
@@ -94,16 +98,28 @@ class _Checkout:
             else:
                 for folder in path.parents[:-1]:
                     self.data_below[folder].append(path)
+        self.plugin_of = dict(self.fixtures_of_plugins())
+
+    def fixtures_of_plugins(self):
+        """Tests use the fixtures of the product's pytest plugins without importing them."""
+        project = tomllib.loads((self.root / "pyproject.toml").read_text()).get("project", {})
+        for module in project.get("entry-points", {}).get("pytest11", {}).values():
+            for path in self.modules.get(module, ()):
+                source = (self.root / path).read_text() if (self.root / path).exists() else ""
+                yield from ((name, path) for name in re.findall(r"\bdef ([a-z]\w*)", source))
 
     def module_of(self, path):
         """pytest and scripts put the first folder that is no package on `sys.path`."""
         start = next(folder for folder in path.parents if folder not in self.packages)
         return _dotted(path.relative_to(start))
 
+    def package_of(self, path):
+        return self.module_of(path.with_name("__init__.py"))
+
     def uses_of(self, path):
         """Yield pairs of a user and what it uses."""
         whole = Use(How.RUN, path)
-        # Who names a folder of tests reads them. Only pytest runs them.
+        # A file that names a folder of tests only reads them.
         member = Use(How.READ, path) if path.match("test_*.py") else whole
         for folder in path.parents[:-1]:
             yield Use(How.RUN, folder), member
@@ -119,9 +135,8 @@ class _Checkout:
         whole = Use(How.RUN, path)
         if path.match("test_*.py"):
             yield from ((whole, Use(How.RUN, each / "conftest.py")) for each in path.parents)
-        package = self.module_of(path.with_name("__init__.py"))
         try:
-            found = mentions.of_python(source, package)
+            found = mentions.of_python(source, self.package_of(path))
         except (SyntaxError, ValueError):
             yield from ((whole, used) for used in self.of_text(path, source))
             return
@@ -157,7 +172,7 @@ class _Checkout:
 
     def of_module_names(self, path, found):
         """Programs in strings, and names for `import_module`, `-m`, `monkeypatch` or a setting."""
-        package = ".".join(self.module_of(path.with_name("__init__.py")))
+        package = ".".join(self.package_of(path))
         for string in found.strings:
             if "import " in string:
                 yield from self.of_imports(mentions.imports_in(string))
@@ -187,8 +202,10 @@ class _Checkout:
                 yield data
 
     def of_test_or_tool(self, path, found):
-        if "executable" in found.identifiers:  # A child process can run any part of the product.
+        if found.identifiers & RUNS_ANYTHING:
             yield from (Use(How.RUN, product) for product in self.products)
+        for fixture in self.plugin_of.keys() & (found.identifiers | found.strings):
+            yield Use(How.RUN, self.plugin_of[fixture])
         names = found.strings | found.paths
         if "subprocess" in found.identifiers:
             names = names | mentions.words_in(" ".join(found.strings))

@@ -123,6 +123,10 @@ class _Reader(ast.NodeVisitor):
     def visit_Name(self, node):
         self.variables.add(node.id)
 
+    def visit_arg(self, node):
+        self.found.identifiers.add(node.arg)
+        self.generic_visit(node)
+
     def visit_Attribute(self, node):
         self.found.identifiers.add(node.attr)
         if node.attr in ("__file__", "__path__"):
