@@ -15,7 +15,9 @@ import tarfile
 import tempfile
 import time
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 from unittest import mock
 
 import compat_deep
@@ -43,12 +45,31 @@ from raftq.storage import small_file
 PHASES = ("snapshot", "log")
 
 
-def unpack(archive, root):
+class PackedFile(NamedTuple):
+    name: str
+    size: int
+    start: bytes
+    """All that follows is zeros."""
+
+
+@cache
+def _files_in(archive):
+    files = []
     with tarfile.open(archive) as packed:
         for member in filter(tarfile.TarInfo.isfile, packed):
-            path = root / member.name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(packed.extractfile(member).read())
+            content = packed.extractfile(member).read()
+            files.append(PackedFile(member.name, member.size, content.rstrip(b"\0")))
+    return files
+
+
+def unpack(archive, root):
+    """An archive has up to 100 MB, mostly the zeros at the ends of logs. Those become holes."""
+    for file in _files_in(archive):
+        path = root / file.name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("wb") as unpacked:
+            unpacked.write(file.start)
+            unpacked.truncate(file.size)
 
 
 def replayed(data, group, index):
