@@ -3,7 +3,6 @@
 import asyncio
 import os
 import random
-import shutil
 import signal
 import statistics
 import subprocess
@@ -129,44 +128,6 @@ async def run_all_at_once(directory):
 def test_all_nodes_killed_at_once_come_back_with_everything(tmp_path):
     asyncio.run(run_all_at_once(tmp_path))
     assert children() == []
-
-
-async def reasons_with(processes, node, text, *, seconds=100):
-    """Why the node is not ready, once that is among it; else what it said last."""
-    deadline = asyncio.get_running_loop().time() + seconds
-    while True:
-        reasons = await processes.not_ready(node)
-        if any(text in reason for reason in reasons):
-            return reasons
-        if asyncio.get_running_loop().time() > deadline:
-            return reasons
-        await asyncio.sleep(0.1)
-
-
-async def run_wiped(directory):
-    async with Processes(3, data=directory) as processes:
-        load = Load(processes.url, seed=4)
-        await load.start()
-        await until_more_is_acked(load)
-        processes.kill("n3")
-        shutil.rmtree(processes.directory("n3"))
-        processes.start_node("n3")
-        reasons = await reasons_with(processes, "n3", "wiped or replaced")
-        # Only two of the three may vote now: with one of them gone, nobody may.
-        processes.kill("n2")
-        sent = load.sent
-        await asyncio.sleep(3.5)
-        assert max(load.acked, default=0) <= sent, "the wiped node voted"
-        processes.start_node("n2")
-        await load.finish()
-        await load.judge()
-        return reasons, processes.log_path("n3").read_text()
-
-
-def test_a_wiped_node_never_votes_and_says_why(tmp_path):
-    reasons, log = asyncio.run(run_wiped(tmp_path))
-    assert any("wiped or replaced" in reason for reason in reasons)
-    assert "wiped or replaced" in log
 
 
 async def run_two_on_one_directory(directory):

@@ -6,6 +6,7 @@ import pytest
 from support.server_world import CLIENT_PORT, NAMES, World
 
 from raftq.client.client import AsyncClient
+from raftq.embedded.readiness import not_ready
 from raftq.errors import Busy
 
 QUEUES = [f"q{number}" for number in range(5)]
@@ -46,6 +47,39 @@ def test_every_client_sees_all_queues(world):
     for _ in range(12):
         world.carry_out(scenario)
     assert found == [QUEUES] * 12
+
+
+def test_its_readiness_and_its_own_log_say_why(caplog):
+    with with_a_refused_node() as world:
+        [reason] = not_ready(world.nodes["n3"])
+    assert "wiped or replaced" in reason
+    refusals = [each.msg for each in caplog.records if "wiped or replaced" in each.getMessage()]
+    assert {"n1", "n2"} & {each["peer"] for each in refusals}, "only the other nodes log it"
+
+
+def test_sends_wait_for_a_majority_without_it_and_are_delivered_once(world):
+    client = AsyncClient(f"raftq://n1:{CLIENT_PORT}", outside=world.client_environment)
+    spawn = world.client_process.spawn
+
+    def finish(*tasks):
+        world.until(lambda: all(task.done() for task in tasks), 60)
+        for task in tasks:
+            task.result()
+
+    async def check(queue):
+        stored = [message.body async for message in client.reader(queue, follow=False)]
+        delivered = [message.body for message in await client.receive(queue, max_messages=10)]
+        assert stored == delivered == [b"before", b"meanwhile"]
+
+    finish(*(spawn(client.send(queue, b"before")) for queue in QUEUES))
+    world.kill("n2")
+    sends = [spawn(client.send(queue, b"meanwhile")) for queue in QUEUES]
+    world.run(3.5)
+    assert not any(send.done() for send in sends), "one node of three counted as a majority"
+    world.start("n2")
+    finish(*sends)
+    finish(*(spawn(check(queue)) for queue in QUEUES))
+    finish(spawn(client.close()))
 
 
 ASKED = {
