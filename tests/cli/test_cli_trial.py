@@ -231,7 +231,8 @@ def test_without_the_trial_an_approved_stop_ends_the_service(contexts, monkeypat
 
     monkeypatch.setattr(trial.TrialOperations, "_write", passes)
     monkeypatch.setattr("raftq.host.transport.links.Links.try_connect", passes)
-    found = (each for seed in range(40) for each in violations(contexts, seed))
+    seeds = range(9, 49)  # The first one finds it, unless a change has redrawn the runs.
+    found = (each for seed in seeds for each in violations(contexts, seed))
     assert any("ended the service" in each for each in found)
 
 

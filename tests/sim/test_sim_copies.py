@@ -127,7 +127,7 @@ def test_a_backup_that_reuses_lost_messages_is_found(monkeypatch):
         return stop
 
     monkeypatch.setattr(saving, "proven_end", prove_all)
-    assert_is_found("wrong restore", CopyRun.group_recovery)
+    assert_is_found("wrong restore", CopyRun.group_recovery, first_seed=18)
 
 
 def test_a_restore_that_demands_every_file_is_found(monkeypatch):
@@ -137,7 +137,7 @@ def test_a_restore_that_demands_every_file_is_found(monkeypatch):
 
 def test_a_loss_that_is_not_listed_is_found(monkeypatch):
     monkeypatch.setattr(PartitionDamage, "has_loss", False)
-    assert_is_found("wrong restore", CopyRun.damaged_backup)
+    assert_is_found("wrong restore", CopyRun.damaged_backup, first_seed=7)
 
 
 def test_a_listed_loss_of_an_intact_message_is_found(monkeypatch):
@@ -148,7 +148,7 @@ def test_a_listed_loss_of_an_intact_message_is_found(monkeypatch):
         add_loss(losses, damage)
 
     monkeypatch.setattr(RestoreLosses, "add_loss", add_more)
-    assert_is_found("needless loss", CopyRun.damaged_backup)
+    assert_is_found("needless loss", CopyRun.damaged_backup, first_seed=7)
 
 
 def test_a_hold_that_survives_a_restore_is_found(monkeypatch):
@@ -161,4 +161,4 @@ def test_a_hold_that_survives_a_restore_is_found(monkeypatch):
         return result
 
     monkeypatch.setattr(backups, "_detached", keep_holds)
-    assert_is_found("hold survives")
+    assert_is_found("hold survives", first_seed=10)
