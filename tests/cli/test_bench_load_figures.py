@@ -17,6 +17,7 @@ from raftq.bench.load.workload import Workload
     [
         ("--message-size 8", "--message-size must be 16 to"),
         ("--message-size 1GiB", "--message-size must be 16 to"),
+        ("--message-size 16MiB --encrypted", "with its encryption exceeds"),
         ("--message-size 2KiB --max-message-bytes 1KiB", "exceeds the queue's max_message_bytes"),
         ("--rate 0", "--rate must be"),
         ("--rate fast", "--rate is a number per second"),

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from raftq.bench.load import generator
 from raftq.bench.load.bodies import read_stamp
 from raftq.bench.load.processes import local_processes
 from raftq.bench.load.protocol import Target
+from raftq.bench.load.queues import count_messages
 from raftq.bench.load.receiving import receive
 from raftq.bench.load.run import run_load
 from raftq.bench.load.workload import Workload
@@ -99,13 +101,26 @@ def test_two_generators_run_every_part_of_a_workload(run):
     assert PASSWORD not in result.output
 
 
-def test_a_loss_fails_the_command_and_charts_are_still_drawn(run, tmp_path):
-    lossy = "--producers 0 --backlog 50 --max-messages 10 --overflow drop_oldest"
+def test_a_loss_fails_the_command_and_charts_are_still_drawn(run, tmp_path, monkeypatch):
+    async def purge_first(client, names):
+        await client.purge(names[0])
+        return await count_messages(client, names)
+
+    monkeypatch.setattr("raftq.bench.load.run.count_messages", purge_first)
+    lossy = "--consumers 0 --rate 200 --seconds 0.2"
     result = run("bench", "load", *lossy.split(), "--plots", tmp_path)
     assert result.exit_code == 1
     assert "lost 40 duplicated 0" in " ".join(result.stdout.split())
-    assert "40 acknowledged messages were lost; the queues' overflow" in result.stderr
+    assert "40 acknowledged messages were lost" in result.stderr
     assert [chart.read_bytes()[1:4] for chart in tmp_path.iterdir()] == [b"PNG"] * 4
+
+
+@pytest.mark.parametrize("overflow", ["drop_oldest", "dead_letter"])
+def test_what_a_queue_option_discards_is_not_lost(node, overflow):
+    options = {"max_messages": 10, "overflow": overflow}
+    report = measure(node, Workload(producers=0, backlog=50, queue_options=options))
+    assert (report.received, report.discarded, report.lost) == (10, 40, 0)
+    assert not report.kept_up
 
 
 def test_a_planted_loss_duplicate_and_swap_are_each_counted(node, monkeypatch):
@@ -167,6 +182,8 @@ def test_a_slow_generator_is_named_as_the_limit(node, monkeypatch):
     assert report.is_generator_limit
     assert not report.kept_up
     assert report.unsent == 5_000 - report.sent > 0
+    assert report.acknowledge.count == 5_000
+    assert report.acknowledge.percentile_ms(50) >= 1_900
 
 
 def test_a_generator_that_dies_gives_an_error_and_no_report(node, monkeypatch):
@@ -231,3 +248,22 @@ def test_an_interrupt_removes_the_queues_and_the_temporary_nodes(number, is_loca
             process.kill()
     assert (process.returncode, errors) == (130, "")
     assert not list(tmp_path.iterdir())
+
+
+def test_a_second_interrupt_does_not_keep_the_queues_from_being_deleted(node):
+    command = [sys.executable, "-m", "raftq", "bench", "load", "--rate", "10", "--seconds", "600"]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen([*command, "--consumers", "0"], text=True, **pipes) as process:
+        try:
+            process.stdout.readline()
+            assert "sent/s" in process.stdout.readline()
+            node.pause("n1")
+            while not select.select([process.stderr], [], [], 0.2)[0]:
+                process.send_signal(signal.SIGINT)
+            node.resume("n1")
+            _, errors = process.communicate(timeout=120)
+        finally:
+            node.resume("n1")
+            process.kill()
+    assert process.returncode == 130
+    assert "Still deleting" in errors

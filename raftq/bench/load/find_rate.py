@@ -96,7 +96,7 @@ def p99_ms(report: Report) -> float | None:
 
 def verdict_of(report: Report, p99: float | None) -> Verdict:
     measured_ms = p99_ms(report)
-    if not report.kept_up or report.lost or measured_ms is None:
+    if not report.kept_up or measured_ms is None:
         return "fell behind"
     return "too slow" if p99 is not None and measured_ms > p99 * 1_000 else "held"
 

@@ -106,6 +106,16 @@ class Meter:
         elif scheduled != UNSCHEDULED:
             flow.warm_up_latency.record(now - scheduled, count)
 
+    def record_unsent(self, scheduled: float, count: int, receivers: int) -> None:
+        """Count messages that are given up. Their wait so far is their latency, or it would be hidden."""
+        self.tally.unsent += count
+        if scheduled < self._from:
+            return
+        waited = self.clock() - scheduled
+        self.tally.sent.latency.record(waited, count)
+        if receivers:
+            self.tally.received.latency.record(waited, count * receivers)
+
     async def watch_strain(self) -> None:
         """Probe the event loop until the measured seconds end. A pause delays every probe that it covers."""
         began, busy_before = self.clock(), _busy_seconds()

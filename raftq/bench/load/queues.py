@@ -9,6 +9,7 @@ from typing import Final
 from raftq.bench.load.receiving import subscription_name
 from raftq.bench.load.workload import Workload
 from raftq.client.client import AsyncClient
+from raftq.client.results import SubscriptionCounts
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError, StorageFull
 
 _CONCURRENT_CALLS: Final = 16
@@ -71,19 +72,19 @@ async def own_queues(client: AsyncClient, workload: Workload) -> AsyncIterator[t
             raise type(error)(text, outcome=error.outcome) from error
 
 
-async def count_waiting(client: AsyncClient, names: Sequence[str]) -> int:
-    """Count the messages that the queues have yet to deliver, once for each subscription."""
-    waiting = 0
+async def count_messages(client: AsyncClient, names: Sequence[str]) -> SubscriptionCounts:
+    """Count the queues' messages in each state, once for each subscription."""
+    total = SubscriptionCounts()
 
     async def count(name: str) -> None:
-        nonlocal waiting
+        nonlocal total
         description = await client.describe_queue(name)
         for partition in description.partitions:
             for counts in partition.subscriptions.values():
-                waiting += counts.depth
+                total += counts
 
     await _for_each(names, count)
-    return waiting
+    return total
 
 
 async def _for_each(names: Sequence[str], call: Callable[[str], Awaitable[None]]) -> None:

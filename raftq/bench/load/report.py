@@ -68,11 +68,13 @@ class Report:
     sent: int
     """Acknowledged messages."""
     received: int
-    """This and the next four count a message once for each subscription."""
+    """This and the next five count a message once for each subscription."""
     lost: int
-    """Acknowledged, but neither received nor still in the queue."""
+    """Acknowledged, but not received, still in the queue or discarded."""
     unreceived: int
     """Still in the queue at the end."""
+    discarded: int = 0
+    """Removed as a queue option demands."""
     duplicated: int
     reordered: int
     failed: int
@@ -122,12 +124,14 @@ class Report:
         each_subscription = self.received_per_second / workload.subscriptions
         on_the_way = _ON_THE_WAY_SECONDS + workload.hold_seconds
         has_rate = self._reaches(each_subscription, self.sent_per_second, on_the_way)
-        return has_rate and not self.unreceived
+        return has_rate and self.unreceived <= workload.backlog * workload.subscriptions
 
     @property
     def kept_up(self) -> bool:
-        """Whether the messages were sent at the workload's rate, and received as fast."""
-        return self.producers_kept_up and self.consumers_kept_up
+        """Whether the messages were sent at the workload's rate, and all received as fast."""
+        is_left = self.unreceived and self.workload.consumers
+        is_complete = not (self.lost or self.discarded or is_left)
+        return is_complete and self.producers_kept_up and self.consumers_kept_up
 
     def _reaches(self, rate: float, wanted: float, on_the_way_seconds: float) -> bool:
         seconds = self.workload.seconds
@@ -145,6 +149,7 @@ class Report:
             "duplicated": self.duplicated,
             "reordered": self.reordered,
             "unreceived": self.unreceived,
+            "discarded": self.discarded,
             "unsent": self.unsent,
             "failed": self.failed,
             "failure": self.failure,

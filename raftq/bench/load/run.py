@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftq.bench.load.ledger import Ledger
 from raftq.bench.load.meter import Tally
@@ -25,7 +25,7 @@ from raftq.bench.load.protocol import (
     Stop,
     Target,
 )
-from raftq.bench.load.queues import count_waiting, own_queues
+from raftq.bench.load.queues import count_messages, own_queues
 from raftq.bench.load.report import Report, Second, second_of
 from raftq.bench.load.workload import Workload
 from raftq.client.client import AsyncClient
@@ -130,6 +130,13 @@ class _Timeline:
         return "measure" if elapsed < workload.warm_up + workload.seconds else "drain"
 
 
+class _Found(NamedTuple):
+    """The acknowledged messages that were neither received nor lost."""
+
+    unreceived: int
+    discarded: int
+
+
 class _Coordinator:
     """Leads the generators through one run."""
 
@@ -186,7 +193,7 @@ class _Coordinator:
             if not timeline.backlog and not self._missing(await self._ask(Collect())):
                 return
             if time.monotonic() > delivered_at + _QUIET_SECONDS:
-                if not await count_waiting(self._client, self._queues):
+                if not (await count_messages(self._client, self._queues)).depth:
                     return
                 delivered_at = time.monotonic()
             await timeline.until_next_poll()
@@ -196,20 +203,23 @@ class _Coordinator:
     def _missing(self, outcomes: Sequence[Outcome]) -> int:
         return _merged(outcomes).missing(self._workload.subscriptions)
 
-    async def _count_unreceived(self, missing: int) -> int:
-        """Count how many of the missing messages are still in the queues."""
+    async def _find(self, missing: int) -> _Found:
+        """Ask the queues what has become of the missing messages."""
         if not missing:
-            return 0
-        waiting = await count_waiting(self._client, self._queues)
-        if waiting < missing:  # Without quorum acks, a message is acknowledged before it counts.
+            return _Found(unreceived=0, discarded=0)
+        counts = await count_messages(self._client, self._queues)
+        # Without quorum acks, a message is acknowledged before it counts.
+        if counts.depth < missing:
             await asyncio.sleep(_QUIET_SECONDS)
-            waiting = await count_waiting(self._client, self._queues)
-        return min(waiting, missing)
+            counts = await count_messages(self._client, self._queues)
+        unreceived = min(counts.depth, missing)
+        removed = counts.dead + counts.discarded if self._workload.discarding_options else 0
+        return _Found(unreceived=unreceived, discarded=min(removed, missing - unreceived))
 
     async def _report(self, outcomes: Sequence[Outcome], start: float) -> Report:
         workload, total, ledger = self._workload, self._timeline.total, _merged(outcomes)
         missing = ledger.missing(workload.subscriptions)
-        unreceived = await self._count_unreceived(missing)
+        found = await self._find(missing)
         receiving_seconds = workload.seconds
         if not workload.producers and total.received.measured_messages == ledger.received > 0:
             receiving_seconds = total.received.last_at - start  # The backlog ran out.
@@ -217,8 +227,9 @@ class _Coordinator:
             workload=workload,
             sent=ledger.sent,
             received=ledger.received,
-            lost=missing - unreceived,
-            unreceived=unreceived,
+            lost=missing - found.unreceived - found.discarded,
+            unreceived=found.unreceived,
+            discarded=found.discarded,
             duplicated=ledger.duplicated,
             reordered=ledger.reordered,
             failed=total.failed,

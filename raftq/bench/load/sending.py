@@ -21,6 +21,9 @@ _TIMER_SECONDS: Final = 0.001
 _MESSAGES_PER_TURN: Final = 100
 """After this many, the process's other producers and consumers get a turn."""
 _FILL_BATCH: Final = 1_000
+_UNSENT_GROUPS: Final = 200
+_ALL_IN_FLIGHT_BYTES: Final = 1_024 * MIB
+"""Of all producers together, so that many of them do not exhaust the memory."""
 
 
 class Sender:
@@ -84,12 +87,23 @@ class Sender:
             if now > start + duration + _GRACE_SECONDS:
                 break
             await self._send(scheduled)
-        self._meter.tally.unsent += len(calls) * workload.batch - self._sequence
+        self._count_unsent(calls[self._sequence // workload.batch :], start, spacing)
+
+    def _count_unsent(self, calls: range, start: float, spacing: float) -> None:
+        """There may be billions, so neighbors share the time of the last of them."""
+        group_size = max(math.ceil(len(calls) / _UNSENT_GROUPS), 1)
+        workload = self._workload
+        receivers = workload.subscriptions if workload.consumers else 0
+        for first in range(0, len(calls), group_size):
+            group = calls[first : first + group_size]
+            scheduled = start + group[-1] * spacing
+            self._meter.record_unsent(scheduled, len(group) * workload.batch, receivers)
 
     def _window(self) -> int:
         """The most messages in flight."""
         workload = self._workload
-        buffered = max(BUFFER_BYTES // workload.message_size, workload.batch)
+        room = min(BUFFER_BYTES, _ALL_IN_FLIGHT_BYTES // workload.all_producers)
+        buffered = max(room // workload.message_size, workload.batch)
         return min(workload.in_flight, buffered)
 
     async def _until_in_flight(self, most: int) -> None:

@@ -43,6 +43,7 @@ _ALL_PARTITIONS_MAX: Final = 100_000
 _BATCH_BYTES_MAX: Final = 64 * MIB
 _ENCRYPTION_BYTES: Final = 64
 """More than encryption adds to a body."""
+_DISCARDING_OPTIONS: Final = ("message_ttl", "retain_seconds", "retain_bytes", "keep_last")
 _REFUSED_OPTIONS: Final = {
     "partitions": "use --partitions",
     "dead_letter_queue": "the load touches no queue but its own",
@@ -109,12 +110,21 @@ class Workload:
         return self.backlog + int(self.rate * (self.warm_up + self.seconds))
 
     @property
+    def stored_size(self) -> int:
+        """The most bytes that a node sees of a body."""
+        is_encrypted = self.queue_options.get("encrypted")
+        return self.message_size + (_ENCRYPTION_BYTES if is_encrypted else 0)
+
+    @property
     def discarding_options(self) -> list[str]:
         """The queue options that can remove an acknowledged message before it is received."""
         options = self.create_options()
-        harmless = {"overflow": "reject", "acks": "quorum"}
-        names = ("message_ttl", "retain_seconds", "retain_bytes", "keep_last", *harmless)
-        return [name for name in names if options.get(name) and options[name] != harmless.get(name)]
+        names = [name for name in _DISCARDING_OPTIONS if options.get(name)]
+        if options.get("overflow", "reject") != "reject":
+            names.append("overflow")
+        if options.get("ordering") == "timestamp":  # A late message is dead-lettered.
+            names.append("ordering")
+        return names
 
     @property
     def hold_seconds(self) -> float:
@@ -127,9 +137,8 @@ class Workload:
         """Return the arguments of `create_queue`. The limit on a message's size is raised if necessary."""
         options: dict[str, Any] = read_queue_options(self.queue_options)
         options["partitions"] = self.partitions
-        needed = self.message_size + (_ENCRYPTION_BYTES if options.get("encrypted") else 0)
-        if needed > MIB:
-            options.setdefault("max_message_bytes", min(needed, MAX_MESSAGE_BYTES))
+        if self.stored_size > MIB:
+            options.setdefault("max_message_bytes", min(self.stored_size, MAX_MESSAGE_BYTES))
         return options
 
 
@@ -179,9 +188,11 @@ def _check_queue_options(workload: Workload) -> None:
     if options.get("paused") and workload.consumers:
         raise InvalidArgument("a paused queue delivers nothing; add --consumers 0")
     largest = options.get("max_message_bytes")
-    if isinstance(largest, int) and workload.message_size > largest:
+    if isinstance(largest, int) and workload.stored_size > largest:
+        encrypted = " with its encryption" if options.get("encrypted") else ""
         raise InvalidArgument(
-            f"--message-size {workload.message_size} exceeds the queue's max_message_bytes, {largest}"
+            f"--message-size {workload.message_size}{encrypted} exceeds the queue's "
+            f"max_message_bytes, {largest}"
         )
 
 

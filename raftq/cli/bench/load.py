@@ -19,6 +19,7 @@ from raftq.bench.load.workload import KEY_CHOICES, Workload
 from raftq.bench.load.workload_file import read_workload
 from raftq.cli.bench import load_output, rate_output
 from raftq.cli.bench.load_generators import Master, load_runner
+from raftq.cli.bench.load_interrupts import run_to_cleanup
 from raftq.cli.bench.reporter import interrupt_on_sigterm
 from raftq.cli.framework.declared import optional, takes
 from raftq.cli.framework.options import (
@@ -33,7 +34,6 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.queues import queue_options
 from raftq.client.client import DEFAULT_TIMEOUT
-from raftq.env import loop
 from raftq.errors import InvalidArgument
 from raftq.launcher.processes import Processes
 from raftq.text.rates import parse_rate
@@ -165,7 +165,7 @@ def load(
 
     load_output.print_cluster(url, as_json=as_json)
     with interrupt_on_sigterm(), load_runner(workload, master, generators) as run_load:
-        result = loop.run(measure()) if goal is None else loop.run(search(goal))
+        result = run_to_cleanup(measure()) if goal is None else run_to_cleanup(search(goal))
     if isinstance(result, FoundRate):
         rate_output.print_found(result, url, as_json=as_json)
         report = result.report

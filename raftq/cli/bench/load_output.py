@@ -83,11 +83,11 @@ def fail_on_loss(report: Report) -> None:
     """Fail the command if an acknowledged message was lost. Raises: RaftqError."""
     if not report.lost:
         return
-    causes = report.workload.discarding_options
+    acks = report.workload.queue_options.get("acks", "quorum")
     lost = counted(
         report.lost, "acknowledged message was", "acknowledged messages were", grouped=True
     )
-    hint = f"; the queues' {' and '.join(causes)} can cause that" if causes else ""
+    hint = "" if acks == "quorum" else f"; --acks {acks} can cause that"
     raise RaftqError(f"{lost} lost{hint}")
 
 
@@ -124,7 +124,7 @@ def _latency_line(name: str, histogram: Histogram) -> str:
 
 def _conclusions(report: Report) -> Iterator[str]:
     workload = report.workload
-    if report.kept_up and not report.lost and workload.rate is not None:
+    if report.kept_up and workload.rate is not None:
         yield f"The cluster carried the load of {workload.rate:,.10g} per second."
     if not report.producers_kept_up and workload.rate is not None:
         yield (
@@ -132,13 +132,16 @@ def _conclusions(report: Report) -> Iterator[str]:
             "messages per second were acknowledged in time."
         )
     if report.unsent:
-        yield f"Scheduled, but never sent and so without a latency: {report.unsent:,}."
+        yield f"Scheduled, but never sent: {report.unsent:,}. They count with their wait until the end, so the latencies are lower bounds."
     if report.failed:
         yield f"Failed sends: {report.failed:,}. The first failed with {report.failure}"
     if not report.consumers_kept_up and workload.producers:
         yield "The consumers fell behind the producers."
     if report.unreceived:
         yield f"Still in the queues at the end, and not lost: {report.unreceived:,}."
+    if report.discarded:
+        causes = " or ".join(workload.discarding_options)
+        yield f"Discarded because of the queues' {causes}, and not lost: {report.discarded:,}."
     if report.clock_error_ms:
         yield f"The executors' clocks leave the latency to receive uncertain by up to {report.clock_error_ms:,.10g} ms."
     if report.is_generator_limit:
