@@ -103,7 +103,7 @@ def test_two_generators_run_every_part_of_a_workload(run):
 
 def test_a_loss_fails_the_command_and_charts_are_still_drawn(run, tmp_path, monkeypatch):
     async def purge_first(client, names):
-        await client.purge(names[0])
+        await client.purge_queue(names[0])
         return await count_messages(client, names)
 
     monkeypatch.setattr("raftq.bench.load.run.count_messages", purge_first)
