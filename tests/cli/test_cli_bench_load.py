@@ -203,8 +203,12 @@ def test_a_generator_that_dies_gives_an_error_and_no_report(node, monkeypatch):
         )
 
 
-def test_a_backlog_that_no_disk_holds_is_refused(run):
-    result = run("bench", "load", "--backlog", 10**10, "--message-size", "1MiB")
+@pytest.mark.parametrize(
+    "load",
+    ["--backlog 10000000000", "--rate 1000000000 --retain log", "--rate 1000000000 --delay 5"],
+)
+def test_a_backlog_that_no_disk_holds_is_refused(run, load):
+    result = run("bench", "load", *load.split(), "--message-size", "1MiB")
     assert result.exit_code == 1
     assert "StorageFull: the load would store" in result.stderr
 

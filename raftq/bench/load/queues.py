@@ -19,7 +19,7 @@ _REPLICAS: Final = 3
 
 async def _check_disks(client: AsyncClient, workload: Workload) -> None:
     """Refuse a load whose backlog cannot fit. Raises: StorageFull."""
-    needed = workload.stored_messages * workload.message_size
+    needed = workload.messages_on_disk * workload.message_size
     is_compressed = workload.create_options().get("compression", "none") != "none"
     if not needed or is_compressed or workload.discarding_options:
         return
@@ -34,7 +34,7 @@ async def _check_disks(client: AsyncClient, workload: Workload) -> None:
     if needed > room:
         raise StorageFull(
             f"the load would store {needed / 1e9:,.1f} GB, and the nodes have room for "
-            f"{room / 1e9:,.1f} GB; lower --backlog, or add --consumers"
+            f"{room / 1e9:,.1f} GB; lower --backlog, --rate or --seconds"
         )
 
 

@@ -105,9 +105,17 @@ class Workload:
     @property
     def stored_messages(self) -> int:
         """The messages that the queues will certainly hold at one time."""
-        if self.consumers or self.rate is None:
-            return self.backlog
-        return self.backlog + int(self.rate * (self.warm_up + self.seconds))
+        seconds = self.warm_up + self.seconds
+        if self.consumers:
+            seconds = min(seconds, self.hold_seconds)
+        return self.backlog + int((self.rate or 0) * seconds)
+
+    @property
+    def messages_on_disk(self) -> int:
+        """The messages that the nodes will certainly keep at one time. A log keeps them all."""
+        if self.create_options().get("retain") != "log":
+            return self.stored_messages
+        return self.backlog + int((self.rate or 0) * (self.warm_up + self.seconds))
 
     @property
     def stored_size(self) -> int:
