@@ -18,8 +18,8 @@ CHECKOUT = {
     "app/pages/__init__.py": "",
     "app/pages/view.py": "",
     "app/pages/templates/home.html": "",
-    "docs/guide.md": "Run the tests, then `examples/first.py`.",
-    "docs/other.md": "",
+    "docs/index.md": "Run the tests, then `examples/first.py`.",
+    "docs/benchmarks.md": "",
     "examples/first.py": "",
     "notes.txt": "",
     "pyproject.toml": "",
@@ -34,7 +34,7 @@ CHECKOUT = {
     "tests/a/test_world.py": "import a_fakes\nfrom support.world import World",
     "tests/b/cases/one.txt": "",
     "tests/b/test_data.py": "Path(__file__).parents[1] / 'golden' / 'queue'",
-    "tests/b/test_guide.py": "ROOT / 'docs' / 'guide.md'",
+    "tests/b/test_guide.py": "ROOT / 'docs' / 'index.md'",
     "tests/b/test_launch.py": "from app.launcher import COMMAND",
     "tests/b/test_patch.py": "monkeypatch.setattr('app.pages.view.SIZE', 1)",
     "tests/b/test_process.py": "run([sys.executable, script])",
@@ -64,8 +64,8 @@ def affected(folder, changed, files=CHECKOUT):
         ("app/version.py", "core launch patch process program public world"),
         ("app/commands/send.py", "launch process program"),
         ("app/pages/templates/home.html", "patch process"),
-        ("docs/guide.md", "guide"),
-        ("docs/other.md", ""),
+        ("docs/index.md", "guide"),
+        ("docs/benchmarks.md", ""),
         ("examples/first.py", "guide"),
         ("notes.txt", ""),
         ("pyproject.toml", EVERY_TEST),
@@ -98,7 +98,7 @@ def test_a_file_with_a_syntax_error_keeps_its_imports(tmp_path):
 
 def test_a_script_that_checks_the_whole_checkout_uses_every_page(tmp_path):
     check = {"tools/lint": "#!/bin/sh\nlinter .\n", "tests/test_lint.py": "ROOT / 'tools' / 'lint'"}
-    assert affected(tmp_path, "docs/other.md", CHECKOUT | check) == "lint"
+    assert affected(tmp_path, "docs/benchmarks.md", CHECKOUT | check) == "lint"
 
 
 def test_the_import_of_a_moved_module_may_lead_anywhere_in_the_product(tmp_path):
