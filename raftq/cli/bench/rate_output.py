@@ -60,7 +60,7 @@ def print_found(found: FoundRate, url: str | None, *, as_json: bool) -> None:
 
 
 def fail_without_rate(found: FoundRate) -> None:
-    """Raises: RaftqError if no rate held."""
+    """Fail the command if no rate held. Raises: RaftqError."""
     if found.rate is None:
         lowest = found.trials[-1].rate
         raise RaftqError(f"not even {lowest} messages per second had {_condition(found.goal)}")
