@@ -5,7 +5,8 @@
 
 Each version runs its own three nodes and clients, and both run at the same time, so that whatever else
 slows the machine slows both. A ratio is the median over the rounds of new divided by old. The exit
-status is 1 if the total of a workload has risen by more than the tolerance. It needs Linux.
+status is 1 if the total of a workload has risen by more than the tolerance, or the part of the nodes or of
+the clients by more than three times that. It needs Linux.
 """
 
 import argparse
@@ -32,6 +33,8 @@ from raftq.bench.summary import Ratio, paired
 ROOT: Final = Path(__file__).resolve().parents[2]
 RELEASE_WORKLOADS: Final = ("single-calls", "batches", "tasks")
 TOLERANCE: Final = 0.05
+PART_TOLERANCES: Final = 3
+"""Clients can be a tenth of the total, which would hide their slowdown. A part alone varies more."""
 
 
 class Cost(NamedTuple):
@@ -60,7 +63,9 @@ class Comparison(NamedTuple):
         return ratio
 
     def is_slower(self, tolerance: float) -> bool:
-        return self.ratio("total").median > 1 + tolerance
+        worst_part = max(self.ratio(part).median for part in Cost._fields)
+        is_part_slower = worst_part > 1 + PART_TOLERANCES * tolerance
+        return is_part_slower or self.ratio("total").median > 1 + tolerance
 
     def line(self, part: str) -> str:
         old = statistics.median(getattr(cost, part) for cost in self.old)

@@ -29,6 +29,11 @@ def test_a_round_that_slows_both_sides_or_one_stray_round_changes_no_verdict():
     assert comparison.is_slower(0.01)
 
 
+def test_the_cost_of_the_nodes_does_not_hide_slower_clients():
+    old, new = [Cost(nodes=90, clients=10)], [Cost(nodes=90, clients=14)]
+    assert Comparison("single-calls", old, new).is_slower(0.05)
+
+
 def test_the_default_is_the_last_release_that_the_compatibility_tests_know():
     known = (ROOT / "tests/compat/compat_processes.py").read_text().partition("\n}")[0]
     assert f'"{last_release()}"' in known.splitlines()[-1]
