@@ -49,6 +49,30 @@ def test_quick_jobs_arrive_in_large_batches():
     run(scenario)
 
 
+@pytest.mark.parametrize(("turn_us", "turns"), [(0, 10), (5_000, 4), (50_000, 1)])
+def test_other_tasks_get_the_event_loop_for_as_long_as_the_handler_had_it(turn_us, turns):
+    async def keep_busy(loop, taken):
+        for turn in range(20):
+            loop.now += turn_us
+            taken.append(turn)
+            await asyncio.sleep(0)
+
+    async def scenario(cluster):
+        loop, taken = asyncio.get_running_loop(), []
+        cluster.create_queue("jobs")
+        async with cluster.client() as client:
+            await client.send_many("jobs", [b"x"] * 3)
+            async with client.consumer("jobs", prefetch=3) as consumer:
+                await anext(consumer)
+                loop.now += 20_000
+                busy = asyncio.create_task(keep_busy(loop, taken))
+                await anext(consumer)
+                assert len(taken) == turns
+                await busy
+
+    run(scenario)
+
+
 def test_prefetch_is_bounded_by_bytes_but_never_starves_the_application():
     async def scenario(cluster):
         cluster.create_queue("jobs", partitions=4)

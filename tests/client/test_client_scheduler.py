@@ -83,6 +83,24 @@ def test_a_reserved_slot_is_kept_until_the_receive_ends_or_takes_too_long():
         assert (limited.wanted(), plain.wanted()) == (0, 1)
 
 
+@pytest.mark.parametrize(
+    ("has_supply", "handler_us", "last_size"), [(True, 0, 32), (True, 10**6, 1), (False, 0, 1)]
+)
+def test_only_waiting_for_a_backlog_is_not_taken_for_a_slow_handler(
+    has_supply, handler_us, last_size
+):
+    worker = Worker(1)
+    feed = worker.feed()
+    for _ in range(7):
+        worker.report(feed, has_supply)
+        worker.clock.now += 10**6  # A busy event loop delays the fetch.
+        size = feed.wanted()
+        for message in worker.deliver(feed, *(Item() for _ in range(size))):
+            worker.clock.now += handler_us
+            worker.end(message)
+    assert size == last_size
+
+
 def test_a_feed_that_has_no_room_does_not_forget_its_backlog():
     worker = Worker(2)
     full, _ = worker.feed("full", prefetch=10, prefetch_bytes=100), worker.feed("other")

@@ -353,8 +353,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             and self._clock.monotonic() - self._busy_since >= BUSY_MICROS
         ):
             self._acks.send_now()
-            for _ in range(YIELD_ITERATIONS):
-                await asyncio.sleep(0)
+            await self._yield_loop(self._busy_since)
         message = self.take_ready() or await self._wait_for_message()
         if self._busy_since is None:
             self._busy_since = self._clock.monotonic()
@@ -364,6 +363,15 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         if tracing.is_enabled:
             tracing.received(message)
         return message
+
+    async def _yield_loop(self, busy_since: int) -> None:
+        """Let due requests be written. Busy tasks get the loop only for as long as this one had it."""
+        now = self._clock.monotonic()
+        until = now + (now - busy_since)
+        for _ in range(YIELD_ITERATIONS):
+            await asyncio.sleep(0)
+            if self._clock.monotonic() >= until:
+                return
 
     def take_ready(self) -> AnyMessage | None:
         """Internal: the next message, if it needs no work on the event loop. Thread-safe."""

@@ -179,6 +179,7 @@ class ConsumerFeed(Generic[AnyMessage]):
 
     def delivered(self, messages: list[AnyMessage], took_us: int) -> list[AnyMessage]:
         """Buffer new messages, and return those to requeue. `took_us` is 0 if the receive was a long poll."""
+        self.rate.set_starved(False)
         self.rate.fetched(took_us)
         self.unacked.add(messages)
         self.buffer.add(messages)
@@ -196,6 +197,12 @@ class ConsumerFeed(Generic[AnyMessage]):
         self.has_supply, self.reserved, self._supply_ticks = has_supply, 0, 0
         if not has_supply:
             self._search_size = 0
+        self._review_starvation()
+
+    def _review_starvation(self) -> None:
+        is_waiting = self.has_supply and self.slots > 0
+        has_work = self.unacked.count or self.buffer.acknowledged()
+        self.rate.set_starved(is_waiting and not has_work)
 
     # --- Events of the scheduler -------------------------------------------------------------
 
@@ -240,6 +247,7 @@ class ConsumerFeed(Generic[AnyMessage]):
         if self._is_paused_for_suspect or not self.is_available:
             self.reserved = 0
         self.slots = slots
+        self._review_starvation()
         if free > 0:
             self.slots_peak, self.is_stalled = max(self.slots_peak, free), False
 

@@ -111,7 +111,8 @@ class HandlingRate:
     """Counts the messages that the application took in the last quarter second.
 
     That many are worth prefetching. The period grows on a slow network, so that it always covers a
-    few fetches.
+    few fetches. Time in which the application was starved is left out. Otherwise small fetches on a busy
+    event loop would look like a slow handler, and so stay small.
     """
 
     def __init__(self, now: Callable[[], int]) -> None:
@@ -122,6 +123,17 @@ class HandlingRate:
         self._now = now
         self._last_fetch_us = 0
         self._samples: deque[tuple[int, int]] = deque()
+        self._starved_since: int | None = None
+        self._starved_us = 0
+
+    def set_starved(self, is_starved: bool) -> None:
+        """Note whether the application has nothing to do, although its queue has messages."""
+        if self._starved_since is None:
+            if is_starved:
+                self._starved_since = self._now()
+        elif not is_starved:
+            self._starved_us += self._now() - self._starved_since
+            self._starved_since = None
 
     def fetched(self, took_us: int) -> None:
         """Note how long a fetch took."""
@@ -137,7 +149,8 @@ class HandlingRate:
         return recent * min(brief_us, self.horizon_us) // self.horizon_us
 
     def recent(self) -> int:
-        now, samples = self._now(), self._samples
+        until = self._now() if self._starved_since is None else self._starved_since
+        now, samples = until - self._starved_us, self._samples
         if not samples or now - samples[-1][0] >= _SAMPLE_US:
             samples.append((now, self.taken))
         while samples[0][0] < now - self.horizon_us:
