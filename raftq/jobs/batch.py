@@ -31,6 +31,8 @@ class Batch:
         self.jobs: list[Job[Any]] = []
         self._tasks = tasks
         self._backend = backend
+        self._size_checker: JobBackend | None = None
+        """The backend at the first `add`. Finding it reads the environment, which is slow."""
         self._calls: list[OutgoingCall] = []
         self._is_open = False
         self._is_used = False
@@ -60,8 +62,10 @@ class Batch:
                 f"a batch takes a task of its own `Jobs`, and then the arguments, not {shown(task)}"
             )
         outgoing = task._outgoing(args, kwargs)  # noqa: SLF001
+        if self._size_checker is None:
+            self._size_checker = self._backend()
         try:
-            self._backend().check_size(outgoing)
+            self._size_checker.check_size(outgoing)
         except MessageTooLarge as error:
             self._refusal = error
             raise

@@ -23,7 +23,7 @@ from raftq.endings import REJECTED
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.arguments import CallVerdict, judge_call, misfit_before_call
 from raftq.jobs.core.attempts import EXPIRES
-from raftq.jobs.core.binding import result_hint
+from raftq.jobs.core.binding import SentParameters, result_hint
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.settings import RESULTS_LOG, Settings, has_own_order
 from raftq.jobs.core.task_options import DeclaredTask
@@ -145,8 +145,9 @@ class TaskDefinition(DeclaredTask):
         error_class = status.error.partition(":")[0]
         return error_class not in _names_with_subclasses(self.reject_on)
 
-    def other_parameters(self, call: Call) -> tuple[str, ...]:
-        return () if self.is_remote else super().other_parameters(call)
+    def sent_parameters(self, call: Call) -> SentParameters:
+        sent = super().sent_parameters(call)
+        return sent._replace(other_parameters=()) if self.is_remote else sent
 
     def types_digest(self, call: Call) -> str:
         """Return a digest of the types that this version of the task gives the call's arguments."""

@@ -139,6 +139,7 @@ def failure_call(
     # `on_failure` may have an order of its own, so the sender's counts only if the failed task's has changed.
     failed = tasks.get(call.task)
     is_reordered = failed is not None and misfit_of_order(failed, call) is not None
+    sent = other.sent_parameters(copy)
     return OutgoingCall(
         queue_name=on_failure.queue_name,
         call=copy,
@@ -147,8 +148,8 @@ def failure_call(
         may_get_own_key=True,  # A queue that is ordered by key gives it a unique one.
         dedup_id=None,
         acks="quorum",
-        argument_names=tuple(argument_names(call)) if is_reordered else other.argument_names(copy),
-        other_parameters=other_parameters(call) if is_reordered else other.other_parameters(copy),
+        argument_names=tuple(argument_names(call)) if is_reordered else sent.argument_names,
+        other_parameters=other_parameters(call) if is_reordered else sent.other_parameters,
     )
 
 

@@ -201,6 +201,7 @@ class Task(Generic[Arguments, Result]):
         if unique is None and task.unique is not None and key is not None:
             # It matches no other call, but a later one of its key must not be coalesced into a job before it.
             unique = call.id
+        sent = task.sent_parameters(call)
         return OutgoingCall(
             queue_name=queue_name,
             call=call,
@@ -211,8 +212,8 @@ class Task(Generic[Arguments, Result]):
             unique=unique,
             headers=trace_headers(),
             failure_bytes=failure_bytes,
-            argument_names=task.argument_names(call),
-            other_parameters=task.other_parameters(call),
+            argument_names=sent.argument_names,
+            other_parameters=sent.other_parameters,
             # Without a key, it then waits for no other job in an ordered queue.
             may_get_own_key=True,
             dedup_id=call.dedup_id,

@@ -88,9 +88,10 @@ def new_token(
     layout = json.dumps([len(call.args), list(call.kwargs)])
     if len(layout) > _LAYOUT_BYTES_MAX:
         layout = ""
-    others = tuple(_digest(call.id, name) for name in task.other_parameters(call))
+    sent = task.sent_parameters(call)
+    others = tuple(_digest(call.id, name) for name in sent.other_parameters)
     types = _types_of(call, task)
-    return UniqueToken(call.id, now, layout, terms, types, task.argument_names(call), others)
+    return UniqueToken(call.id, now, layout, terms, types, sent.argument_names, others)
 
 
 def _types_of(call: Call, task: TaskDefinition) -> str:

@@ -249,7 +249,7 @@ class HandlerRunner:
                 if span is not None:
                     self._thread_spans[job.message] = span
                     tracing.name_task(span, job.name)
-                with around_job(self._handler, job.message, job.report):
+                with around_job(self._supervised, job.message, job.report):
                     if self._middleware.middleware:
                         self._call_in_middleware(job)
                     else:
@@ -287,7 +287,7 @@ class HandlerRunner:
 
     async def _call_async(self, job: DispatchedJob, outcome: asyncio.Future[Outcome]) -> Outcome:
         try:
-            with _span(job.message) as span, around_job(self._handler, job.message, job.report):
+            with _span(job.message) as span, around_job(self._supervised, job.message, job.report):
                 if span is not None:
                     tracing.name_task(span, job.name)
                 # Middleware is entered within the time limit and left outside it, so that it sees

@@ -200,11 +200,9 @@ def is_last_attempt(message: BaseMessage, delivery_limit: int | None) -> bool:
 
 
 def around_job(
-    handler: object, message: BaseMessage, report: JobReport
+    handler: SupervisedHandler | None, message: BaseMessage, report: JobReport
 ) -> AbstractContextManager[None]:
-    if isinstance(handler, SupervisedHandler):
-        return handler.around_job(message, report)
-    return nullcontext()
+    return nullcontext() if handler is None else handler.around_job(message, report)
 
 
 async def flush(handler: object, seconds: float) -> None:

@@ -45,6 +45,8 @@ class ThreadAcks:
             self._collect()
 
     def take(self) -> list[BaseMessage]:
+        if not self._messages:
+            return []
         messages = []
         with suppress(IndexError):
             while self._messages:

@@ -133,8 +133,7 @@ class BackendQueues:
         task = imported_task(call.task)
         if task is None or call.argument_names or call.other_parameters:
             return tuple(argument_names(call)), other_parameters(call)
-        declaration = self._options.declaration(task)
-        return declaration.argument_names(call), declaration.other_parameters(call)
+        return self._options.declaration(task).sent_parameters(call)
 
     def summary(self, queue_name: str) -> QueueSummary:
         """Create the queue if it is missing, and return it as it was last seen."""

@@ -90,8 +90,9 @@ class ChangedParameter(NamedTuple):
 def changed_parameters(task: DeclaredTask, call: Call) -> Iterator[ChangedParameter]:
     """Compare the positional arguments whose parameters are known on both sides."""
     meant = argument_names(call)
-    if collector := [name for name in other_parameters(call) if name.startswith("*")][:1]:
-        meant += collector * (len(call.args) - len(meant))
+    if unnamed := len(call.args) - len(meant):
+        collector = [name for name in other_parameters(call) if name.startswith("*")][:1]
+        meant += collector * unnamed
     if meant:
         for sent_name, own_name in zip(meant, task.parameters_reached(call), strict=False):
             if sent_name != own_name:

@@ -103,6 +103,26 @@ def parameter_names(function: Callable[..., Any]) -> tuple[str, ...]:
     return tuple(filter(None, map(_listed_name, parameters)))
 
 
+class SentParameters(NamedTuple):
+    """The names that a sender adds to a call, as in `Call`."""
+
+    argument_names: tuple[str, ...]
+    other_parameters: tuple[str, ...]
+
+
+@lru_cache(4096)
+def sent_parameters(
+    function: Callable[..., Any], count: int, keywords: tuple[str, ...], *, takes_context: bool
+) -> SentParameters:
+    """Return the names for a call of this shape. It has no `other_parameters` if an argument is in doubt."""
+    reached = parameters_reached(function, count, keywords, takes_context=takes_context)
+    named = tuple(name for name in reached if not name.startswith("*"))
+    if not count or len(reached) < count:
+        return SentParameters(named, ())
+    others = tuple(name for name in parameter_names(function) if name not in named)
+    return SentParameters(named, others)
+
+
 def _listed_name(parameter: Parameter) -> str:
     if parameter.kind is Parameter.VAR_KEYWORD:
         return ""

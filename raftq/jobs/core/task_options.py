@@ -19,10 +19,12 @@ from raftq.client.ports import SECOND_US
 from raftq.client.producing.encoding import checked_key
 from raftq.errors import InvalidArgument
 from raftq.jobs.core.binding import (
+    SentParameters,
     SuppliedArgument,
     candidate_values,
     parameter_names,
     parameters_reached,
+    sent_parameters,
 )
 from raftq.jobs.core.template_fields import (
     arguments_in,
@@ -114,17 +116,11 @@ class DeclaredTask:
             self.function, len(call.args), tuple(call.kwargs), takes_context=self.takes_context
         )
 
-    def argument_names(self, call: Call) -> tuple[str, ...]:
-        """Return the `argument_names` that this task sends with the call."""
-        return tuple(name for name in self.parameters_reached(call) if not name.startswith("*"))
-
-    def other_parameters(self, call: Call) -> tuple[str, ...]:
-        """Return the `other_parameters` that this task sends with the call; none if an argument is in doubt."""
-        reached = self.parameters_reached(call)
-        if not call.args or len(reached) < len(call.args):
-            return ()
-        names = self.parameter_names
-        return tuple(name for name in names if name.startswith("*") or name not in reached)
+    def sent_parameters(self, call: Call) -> SentParameters:
+        """Return the names that this task sends with the call."""
+        return sent_parameters(
+            self.function, len(call.args), tuple(call.kwargs), takes_context=self.takes_context
+        )
 
     def check_templates(self) -> None:
         """Refuse a template that names an argument which the task does not take. Raises: InvalidArgument."""
