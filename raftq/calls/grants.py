@@ -6,10 +6,12 @@ other calls would use is not demanded.
 """
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any, NamedTuple
 
 from raftq.client.client import BaseClient
 from raftq.client.compat.older_nodes import lacks_operation
+from raftq.client.single_flight import SingleFlight
 from raftq.errors import AccessDenied, RaftqError
 from raftq.security.permissions import UNRESTRICTED, User
 from raftq.text.commands import raftq_command
@@ -66,12 +68,15 @@ class CheckedGrants:
         self._client = client
         self._action = action
         self._found: set[NeededGrant] = set()
+        self._checks = SingleFlight[None]()
 
     async def require(self, *needed: NeededGrant) -> None:
         """Refuse the action if a grant is missing. Raises: AccessDenied, RaftqError."""
-        unchecked = [grant for grant in needed if grant not in self._found]
-        await require_grants(self._client, self._action, unchecked)
-        self._found.update(unchecked)
+        unchecked = tuple(grant for grant in needed if grant not in self._found)
+        if unchecked:
+            check = partial(require_grants, self._client, self._action, unchecked)
+            await self._checks.run(unchecked, check, seconds=self._client.timeout)
+            self._found.update(unchecked)
 
     def forget(self) -> None:
         """Check again next time. Call it after a node's refusal, because a grant may have been revoked."""

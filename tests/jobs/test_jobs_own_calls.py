@@ -116,7 +116,7 @@ def test_concurrent_first_calls_share_their_lookups(jobs, monkeypatch, kind):
         await asyncio.gather(*(flow() if kind == "flow" else task.aenqueue() for _ in range(200)))
 
     asyncio.run(send())
-    assert len(requests) < 100
+    assert len(requests) < 40
 
 
 def test_threads_share_one_connection_and_close_ends_a_replaced_one(jobs, monkeypatch):
