@@ -1,7 +1,8 @@
 """The default cases of `raftq bench run`, which share one cluster: local nodes, or one at a URL.
 
-Each is a workload of `raftq bench load`, except "drain", which receives and acknowledges whole batches.
-Node costs cover a whole case, with its setup.
+The publishing cases are workloads of `raftq bench load`. The drains are not: a load checks and times each
+delivery, which costs as much as the delivery itself, and would halve their figures. Node costs cover a whole
+case, with its setup.
 """
 
 import secrets
@@ -23,12 +24,12 @@ from raftq.bench.metering import costs_row
 from raftq.bench.results import Measurement, Row, Stopwatch, row_of
 from raftq.bench.tasks import in_batches, receive_and_ack
 from raftq.bench.workloads import WARM_UP_SHARE
+from raftq.client.client import AsyncClient
 from raftq.client.transport.url import parse_url
 from raftq.errors import QueueNotFound, RaftqError
 
 _SMALL_BYTES: Final = 100
 _CONTENT: Final = b"x"
-_DRAIN_SECONDS_MAX: Final = 86_400
 _PERCENTILES: Final = {"p50_ms": 50, "p99_ms": 99, "p999_ms": 99.9}
 
 
@@ -117,31 +118,24 @@ async def _publish(broker: SharedRaftq, seconds: float, **shape: Any) -> Row:
     return row
 
 
-def _backlog(messages: float) -> int:
-    """Round down to whole batches, but to at least one."""
-    return max(int(messages) // RECEIVE_MESSAGES, 1) * RECEIVE_MESSAGES
+async def _ack_each(client: AsyncClient, queue: str, messages: int, *, batch: int) -> None:
+    async with client.consumer(queue, prefetch=batch) as consumer:
+        async for message in consumer:
+            await message.ack()
+            messages -= 1
+            if not messages:
+                break
 
 
-async def _drain_each(broker: SharedRaftq, seconds: float) -> Row:
-    workload = Workload(
-        message_size=_SMALL_BYTES,
-        payload=_CONTENT,
-        producers=0,
-        backlog=_backlog(seconds * 100_000),
-        prefetch=RECEIVE_MESSAGES,
-        seconds=_DRAIN_SECONDS_MAX,
-    )
-    report = await broker.run(workload)
-    return _row(report, report.received, report.received / report.received_per_second)
-
-
-async def _drain_batches(broker: SharedRaftq, seconds: float) -> Row:
-    batch, queue, backlog = RECEIVE_MESSAGES, broker.queue, _backlog(seconds * 200_000)
+async def _drain(broker: SharedRaftq, seconds: float, *, each: bool) -> Row:
+    """Acknowledge a backlog in batches, or with `each` message by message in `async for`."""
+    batch, queue = RECEIVE_MESSAGES, broker.queue
+    backlog = max(int(seconds * (100_000 if each else 200_000)) // batch, 1) * batch
     bodies = [_CONTENT * _SMALL_BYTES] * batch
     async with broker.client() as client:
         await in_batches(lambda _: client.send_many(queue, bodies), backlog, batch=batch)
         watch = Stopwatch()
-        await receive_and_ack(client, queue, backlog, batch=batch)
+        await (_ack_each if each else receive_and_ack)(client, queue, backlog, batch=batch)
         return row_of(watch.measured(backlog, backlog * _SMALL_BYTES))
 
 
@@ -160,8 +154,8 @@ SHARED: Final[dict[str, _Case]] = {
     "publish-16k": _batches_of(16_384),
     "publishers-1": partial(_publish, message_size=_SMALL_BYTES, producers=1, in_flight=1),
     "publishers-64": partial(_publish, message_size=_SMALL_BYTES, producers=64, in_flight=1),
-    "drain": _drain_batches,
-    "drain-each": _drain_each,
+    "drain": partial(_drain, each=False),
+    "drain-each": partial(_drain, each=True),
 }
 
 
