@@ -1,4 +1,4 @@
-"""Recognizes an application's queue of flows (workflows of jobs), for everything that assesses the health of a queue.
+"""Recognizes an application's queue of flows, for everything that assesses the health of a queue.
 
 A flow stays in flight for as long as it waits for its jobs, which may be weeks, and passes from
 worker to worker meanwhile. So its age, its time in flight and its redeliveries show no fault. A flow

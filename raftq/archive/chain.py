@@ -1,6 +1,6 @@
 """The result of reading a log archive, and the checks of whether its store has changed since.
 
-The archive is a hash chain of write-once record files, each a list of changes (steps). Draft files have the
+The archive is a hash chain of write-once record files, each a list of changes. Draft files have the
 steps since the newest record, until the next record replaces them. The head file caches the result of
 applying the records.
 

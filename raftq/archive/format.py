@@ -2,7 +2,7 @@
 
 An archive divides each group's log into *intervals*: a snapshot, and the entries after it. A hash chain of
 write-once *records* describes them. Each record has the SHA-256 of the one before it, and a list of
-changes (steps).
+changes.
 
     archive/draft-N-...  a draft: steps that are stored until record N replaces them
     archive/head         the head: the cached result of the records, so that a start need not read them all

@@ -70,7 +70,7 @@ class _PartitionId(NamedTuple):
 
 
 class GroupWriter:
-    """Adds one group's changes (steps) to the journal. Methods raise what the log and the journal raise."""
+    """Adds one group's changes to the journal. Methods raise what the log and the journal raise."""
 
     def __init__(
         self,

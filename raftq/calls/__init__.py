@@ -14,7 +14,7 @@ Formats and names
     job_state    decides a job's state from its status and its records
     seen         a job together with its message
     timing       computes when a schedule fires
-    flows        the stored data of flows (workflows): their steps and their progress
+    flows        the stored data of flows: their steps and their progress
 Listing and finding
     scan         iterates over the jobs of a queue and its dead-letter queue
     census       counts each task's jobs within a time limit

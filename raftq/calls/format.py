@@ -56,7 +56,7 @@ class FailedJob(TypedDict):
 
 
 class InFlow(TypedDict):
-    """The job id of the flow (workflow) that has sent a call, and the call's step, counted from 0."""
+    """The job id of the flow that has sent a call, and the call's step, counted from 0."""
 
     id: str
     step: int

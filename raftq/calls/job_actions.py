@@ -5,7 +5,7 @@ Rules:
 2. A scan ends at the offsets at which its queues ended when it began. Jobs that die again at once, and
    senders that keep sending, would otherwise keep it running.
 3. A job in a dead-letter queue is sent to its own queue before it is removed, so a crash cannot lose it.
-4. A flow (a workflow) that has begun is not cancelled. Without its message, the plan, nobody would stop the
+4. A flow that has begun is not cancelled. Without its message, the plan, nobody would stop the
    jobs that it has sent.
 5. The grants for all jobs are checked before the first is changed, so a refusal has no effect.
 """

@@ -1,4 +1,4 @@
-"""Decides whether a new auxiliary log of a task application, or its queue of flows (workflows), is encrypted.
+"""Decides whether a new auxiliary log of a task application, or its queue of flows, is encrypted.
 
 Any process can be the first to need a log, also one that has no key. If its own settings decided, it would leave a
 plain log to the encrypted tasks. So the queues in the cluster decide too, as far as its user may see them.

@@ -1,4 +1,4 @@
-"""The names of the auxiliary logs of a task application, and of its queue of flows (workflows).
+"""The names of the auxiliary logs of a task application, and of its queue of flows.
 
 In the cluster, each name follows the application's `queue_prefix`. The logs store records, and never jobs.
 If the application may not create them, errors and checks give an administrator the `create_command`.

@@ -1,4 +1,4 @@
-"""Reads the errors of a flow's failed jobs (its members), with the reader's own grants.
+"""Reads the errors of a flow's failed jobs, with the reader's own grants.
 
 Whoever may start a flow can read the stored error of every flow. So that error only names the failed members,
 and a reader who may see their queues or the log of results gets their errors from there.

@@ -72,7 +72,7 @@ def call_in(body: bytes) -> Call | None:
 
 
 def flows_in(bodies: Iterable[bytes]) -> list[str]:
-    """Return the ids of the flows (workflows) that the calls among these bodies claim to belong to."""
+    """Return the ids of the flows that the calls among these bodies claim to belong to."""
     return [call.flow["id"] for call in map(call_in, bodies) if call and call.flow]
 
 

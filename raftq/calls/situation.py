@@ -1,7 +1,7 @@
 """Reads the extras that a job's page and `raftq job show` add to its `JobDetails`.
 
 These are its progress, a pending abort, the line of code that failed, a missing worker, and the steps of a
-flow (a workflow). Each comes from another log or request, so any may be unreadable.
+flow. Each comes from another log or request, so any may be unreadable.
 """
 
 from collections.abc import Sequence

@@ -3,7 +3,7 @@
 It runs after `add_cluster` and `add_shard`, and `status` uses it to list conflicts. Such queues are on a cluster
 that was removed by force, or a registry shard created or moved them after it was marked as lost. Their marker
 cursors (`clusters/slot_markers.py`) prove that they belong to this federation, and name their hash slots.
-No queue is deleted, and no record loses a part (the queue on one cluster) that still exists.
+No queue is deleted, and no record loses a part that still exists.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """The consumer of a federated queue.
 
-It runs one ordinary consumer for each *part* (the queue on one cluster), merges their messages, and opens and
+It runs one ordinary consumer for each *part*, merges their messages, and opens and
 closes them as parts move.
 """
 

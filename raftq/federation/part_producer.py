@@ -1,4 +1,4 @@
-"""The producer that a federated client uses for one part of a queue (its queue on one cluster).
+"""The producer that a federated client uses for one part of a queue.
 
 If the part moves to another cluster with its state (an exact move), the producer resends there the batches
 whose outcome it does not know.

@@ -129,7 +129,7 @@ class JobsDeployment(Deployment):
         return sorted(self._declared_queues)
 
     def planned_misfit(self, queue_name: str, call: Call, /) -> Incompatibility | None:
-        """Like `misfit`, for a call that a flow (a workflow of jobs) has yet to enqueue."""
+        """Like `misfit`, for a call that a flow has yet to enqueue."""
         if self.is_whole and queue_name not in self._declared_queues:
             is_known = self.tasks.get(call.task) is not None
             return _undeclared(queue_name) if is_known else self._unknown(queue_name, call.task)

@@ -54,7 +54,7 @@ class JobOutcome(msgspec.Struct, kw_only=True):
     shape: dict[str, Any] | None = None
     """For a typed value, a description of the annotation that it was written with, or only its digest."""
     returned_by: str | None = None
-    """In the record of a flow (workflow), the task of its last call."""
+    """In the record of a flow, the task of its last call."""
     is_encrypted: bool | None = None
     """Whether the task's queue is encrypted, so that no error may quote its value.
 

@@ -1,4 +1,4 @@
-"""Defines the commands in the log of the metadata group (group 0), and their encoding.
+"""Defines the commands in the log of the metadata group, and their encoding.
 
     u8 kind (1) · CBOR map {"do": name of the command, its fields}
 

@@ -1,4 +1,4 @@
-"""The state machine of the metadata group (group 0). It dispatches each command to its handler, and serves the
+"""The state machine of the metadata group. It dispatches each command to its handler, and serves the
 node's local reads of the tables.
 
 Reads see the local replica and may be stale, so safety must not depend on their being current.

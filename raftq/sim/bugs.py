@@ -348,7 +348,7 @@ async def leaders_change_while_members_do(driver: ScenarioDriver) -> None:
 
 
 async def decision_is_slow(driver: ScenarioDriver) -> None:
-    """The metadata group's disks stall while a partition is out of service (fenced) to move to another group."""
+    """The metadata group's disks stall while a partition is fenced to move to another group."""
     for _ in range(5):
         await driver.just_fenced()
         for node in driver.nodes:

@@ -14,7 +14,7 @@ Rules:
    BIGINT; `bigint.signed` converts other numbers the same way.
 3. `marked` is false past the commit index that the files record: the entry is stored, but may not be committed.
 4. `digest` is the xxh3-64 of a batch's concatenated bodies. A run is the consecutive batches of one
-   partition in one entry, which one acknowledgement may cover. Producers' own records (ledgers) have them.
+   partition in one entry, which one acknowledgement may cover. Producers' ledgers have them.
 5. The column `batches` of an entry has its rows of the table `batches`, so one read gives both tables.
 6. Compacted data (`docs/STORAGE_FORMAT.md`, Compaction) is reported as such. A log that was truncated
    at `base_index` has no rows up to there. A batch whose body was replaced by its digest has

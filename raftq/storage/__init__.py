@@ -49,7 +49,7 @@ Rules
     of temporary and spare files. A spare's name is durable once it is prepared; its rename need not
     be. A segment's header and first unit share one write and one sync, so after a power loss the
     second unit may exist without them. Every later segment repeats the `AMNESIAC` (lost state) flag.
-9.  Corruption never deletes a file, and nothing that could fill a hole is removed. Reads are
+9.  Corruption never deletes a file, and nothing that could fill a hole (lost entries) is removed. Reads are
     verified: entries by the chain, batches by their checksum.
 10. A range of lost entries is a hole. It is reported, never served and never skipped. Patches
     (`patch.py`) that match the chain at both ends fill it, at startup or later. Every read and the

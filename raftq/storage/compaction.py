@@ -15,7 +15,7 @@ Rules
    the segment is deleted. A crash in between leaves an extra file, which `sweep` deletes.
 3. The active segment and the one before it are kept, so that term and vote come from writes known to
    be synced. A reset's segment may go as soon as a later one has such a write (`resets.py`).
-4. A file with a hole (lost entries) is not packed, and no file that could fill a hole is deleted. All others
+4. A file with a hole is not packed, and no file that could fill a hole is deleted. All others
    are, because a replica may need their space to fill the hole.
 5. A pass is a generator. It yields the bytes read or examined in each step, and 0 while it waits
    for the disk. It stops if the log is reset.

@@ -1,6 +1,6 @@
 """Finds the files of a log that must be deleted to meet `--erase-within`, for `host/erasure/eraser.py`.
 
-A message is erasable once it is settled (acknowledged) and older than its queue's audit retention. A segment
+A message is erasable once it is settled and older than its queue's audit retention. A segment
 or patch (a file of rewritten or repaired entries) is *due* if it has ever had a batch that old, settled or not.
 The messages in it that are still needed are copied to other files (`kept/`), and the file is deleted whole.
 

@@ -11,7 +11,7 @@
      |       | u64 xxh3_64 of all body bytes before it                        |
      +------------------------------------------------------------------------+
 
-The header's checksum is seeded with the replica's random id (incarnation) and the index. The body is valid
+The header's checksum is seeded with the replica's incarnation and the index. The body is valid
 on every replica and has its own checksum; it is sent to peers in chunks of any size.
 
 A snapshot is written under a temporary name, synced and renamed, and then the directory is synced.

@@ -1,4 +1,4 @@
-"""The stored data of flows (workflows), for workers and for the tools that lack the application's code.
+"""The stored data of flows, for workers and for the tools that lack the application's code.
 
 A flow is a series of steps, and a step is a set of task calls, its *members*. The *plan* lists them all in
 one message, so the flow is a job too. The *journal* is a log that records how far the flow has come.

@@ -1,4 +1,4 @@
-"""Aborts a flow (a workflow) and its members, which are the jobs that it has sent.
+"""Aborts a flow and its members, which are the jobs that it has sent.
 
 The flow itself is one message, its plan, and its progress is recorded in a log, the journal.
 

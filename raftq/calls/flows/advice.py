@@ -1,4 +1,4 @@
-"""Says what a flow (a workflow) still needs after a tool has retried some of its jobs, and not the flow itself."""
+"""Says what a flow still needs after a tool has retried some of its jobs, and not the flow itself."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

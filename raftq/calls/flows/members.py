@@ -1,4 +1,4 @@
-"""Finds the jobs that a flow (a workflow) has sent, its members, and requests their statuses in bulk.
+"""Finds the jobs that a flow has sent, its members, and requests their statuses in bulk.
 
 The plan names a member's queue and the journal its position, and the application can write anything in both.
 

@@ -1,4 +1,4 @@
-"""Describes a flow (a workflow) for `raftq job show` and the dashboard: its steps, progress and failed jobs.
+"""Describes a flow for `raftq job show` and the dashboard: its steps, progress and failed jobs.
 
 The steps and their calls, the members, come from the flow's own message, its plan. Their states come from the
 flow's journal, the log of its progress, and from the members' queues.

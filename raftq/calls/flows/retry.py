@@ -1,4 +1,4 @@
-"""Prepares the retry of a dead flow (a workflow), for `raftq job retry` and the dashboard.
+"""Prepares the retry of a dead flow, for `raftq job retry` and the dashboard.
 
 The flow's members, the jobs that it has sent, are redriven if they are dead. A `Retried` record in the flow's
 journal (its log of progress) lists those that must be sent anew, and those that have a new position. The caller

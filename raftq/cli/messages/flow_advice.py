@@ -1,4 +1,4 @@
-"""Prints what the flows (workflows) still need whose jobs a command has retried, redriven or returned."""
+"""Prints what the flows still need whose jobs a command has retried, redriven or returned."""
 
 from collections.abc import Sequence
 from typing import Final

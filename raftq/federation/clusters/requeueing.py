@@ -44,7 +44,7 @@ async def _requeue(member: MemberClient, name: str, queue: QueueId, *, goodbye: 
 async def _attempt(member: MemberClient, name: str, queue: QueueId, *, goodbye: bool) -> bool:
     """Follow the queue to its current cluster and requeue there. Return False if this must be retried.
 
-    That is so while a move has paused (fenced) the queue: its deliveries belong to neither cluster's sessions then.
+    That is so while a move has fenced the queue: its deliveries belong to neither cluster's sessions then.
     """
     holder, number = member, queue
     while True:

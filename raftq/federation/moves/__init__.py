@@ -1,4 +1,4 @@
-"""Moves a part of a federated queue (its queue on one cluster) to another cluster.
+"""Moves a part of a federated queue to another cluster.
 
 - `exact`: moves it with its offsets and delivery state. `ending` commits or aborts such a move, and `stalled`
   finishes one whose client has died.

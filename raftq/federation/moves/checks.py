@@ -1,6 +1,6 @@
 """Checks that moving a federated queue to another cluster would lose nothing, before the move changes anything.
 
-An exact move copies a part (the queue on one cluster) with all its state. Any other move publishes every
+An exact move copies a part with all its state. Any other move publishes every
 message again, so the target's options apply to it. The checks read the messages that would be copied, and try
 those options on them.
 """

@@ -1,6 +1,6 @@
 """Runs an exact move, which takes a queue to another cluster with its offsets and delivery state.
 
-It moves a part of a federated queue (its queue on one cluster) to a cluster that has none. Any client can repeat
+It moves a part of a federated queue to a cluster that has none. Any client can repeat
 any step.
 
 The queue's layout in the registry records the progress:

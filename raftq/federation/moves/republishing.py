@@ -1,4 +1,4 @@
-"""Moves a part of a federated queue (its queue on one cluster) by publishing its messages again.
+"""Moves a part of a federated queue by publishing its messages again.
 
 It is the fallback if a move with all state (`exact.py`) is impossible. Every step can be repeated.
 

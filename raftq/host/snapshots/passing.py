@@ -9,7 +9,7 @@ which takes the furthest of three points (decision 0033):
 2. The first point that leaves at most `tuning.live_batches` index rows, which bounds a node's memory.
 3. The last point that leaves `tuning.log_entries` entries, which bounds the time of a restart.
 
-A batch is dead if it is settled (acknowledged) and older than its queue retains messages for audits. All
+A batch is dead if it is settled and older than its queue retains messages for audits. All
 others are copied, but of a mostly dead one only the live messages are (`storage/kept/splitting.py`).
 """
 

@@ -24,7 +24,7 @@ Rules:
 
 1. Age is measured in log time, the entries' timestamps, on which all replicas agree. A node with a wrong
    clock would otherwise drop history early.
-2. No compaction pass starts while the log has holes (lost entries) or lacks its snapshot, and a new hole cuts
+2. No compaction pass starts while the log has holes or lacks its snapshot, and a new hole cuts
    one short. The log cannot locate the batches in a hole, so needed messages would seem not to be there.
    The exception is a follower that is short of space. It proposes nothing, and may need the space to fill a hole.
 3. A pass runs in the time slices of `host/background.py`, and its bytes are throttled, so that it takes

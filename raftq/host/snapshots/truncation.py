@@ -20,7 +20,7 @@ Rules:
    command again when it applies it, and refuses one that would drop a needed message.
 2. A passing truncation is proposed only once every node supports it and the group's log has activated
    its feature level. Other groups stay below that level, so that older audit tools can read them.
-3. Nothing is proposed while the log has a hole (lost entries), in which batches cannot be located.
+3. Nothing is proposed while the log has a hole, in which batches cannot be located.
 4. A passing truncation goes only as far as a majority of the voters is intact. Otherwise the second copy
    of a message could be among a follower's unconfirmed entries (`storage/resets.py`), and the truncation would
    delete the entries that confirm it.

@@ -182,7 +182,7 @@ class Peers:
         return found
 
     def candidate(self, node: str) -> NodeIncarnation | None:
-        """Return the id (incarnation) of an empty data directory that was recently refused under this name."""
+        """Return the incarnation of an empty data directory that was recently refused under this name."""
         found = self._candidates.get(node)
         if found is None or found.replaces != self._member_incarnation(node):
             return None

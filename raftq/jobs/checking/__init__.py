@@ -5,7 +5,7 @@ It implements `Jobs.check`, and `--check` of `raftq worker` and of Django's `raf
 deployment  the interface through which `Jobs` and the Django backend describe the new code
 gather      reads the cluster, and changes nothing
 backlog     groups a queue's jobs by why they could not run
-plans       does the same for the calls that flows (workflows) have yet to make
+plans       does the same for the calls that flows have yet to make
 results     does the same for stored results
 verdicts    words a worker's verdict on a call as a finding
 grants      finds the permissions that the worker lacks

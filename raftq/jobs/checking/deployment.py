@@ -57,7 +57,7 @@ class Deployment(ABC):
     has_progress: ClassVar[bool] = False
     """Whether its tasks can report progress."""
     has_flows: ClassVar[bool] = False
-    """Whether its workers run flows (workflows), and its tasks can have typed results."""
+    """Whether its workers run flows, and its tasks can have typed results."""
 
     settings: Settings
     work: Workload

@@ -148,7 +148,7 @@ async def _read_results(
 
 
 async def _gather_logs(client: BaseClient[Any], prefix: str, facts: DeploymentFacts) -> None:
-    """Add the application's auxiliary logs and its queue of flows (workflows), if visible."""
+    """Add the application's auxiliary logs and its queue of flows, if visible."""
     assert facts.user is not None
     names = [prefix + name for name in CREATE_FLAGS]
     for name in filter(facts.user.sees, names):

@@ -108,7 +108,7 @@ def _needs(
 
 
 def takes_flows(deployment: Deployment, facts: DeploymentFacts) -> bool:
-    """Whether the application has flows (workflows), and this worker is meant to run them."""
+    """Whether the application has flows, and this worker is meant to run them."""
     flows = deployment.settings.queue_prefix + FLOWS_QUEUE
     return flows in facts.queues and facts.user is not None and facts.user.may("receive", flows)
 

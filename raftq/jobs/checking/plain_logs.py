@@ -1,6 +1,6 @@
 """Finds an application's plain auxiliary logs beside an encrypted queue, for the pre-deploy check (`--check`).
 
-Such a log goes on serving plain tasks. It is a problem if the application has flows (workflows): a sender that
+Such a log goes on serving plain tasks. It is a problem if the application has flows: a sender that
 cannot see the encrypted queue stores its arguments in a plain plan before any worker can refuse it. Otherwise the
 encrypted tasks only lack a feature.
 """

@@ -1,7 +1,7 @@
 """Finds the calls that unfinished and dead flows have yet to make, and that the new code could not run.
 
 It also finds the results that their next steps could not read. This is part of the pre-deploy check (`--check`).
-A flow is a workflow of task calls: its message lists all of them (the plan), and its journal records which
+A flow is a workflow of task calls: its message lists all of them, and its journal records which
 were enqueued and which succeeded.
 """
 

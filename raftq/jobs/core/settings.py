@@ -144,7 +144,7 @@ class Settings:
         }
 
     def new_flows_queue(self, *, has_encrypted_sibling: bool) -> dict[str, Any]:
-        """Return the options to create the queue of flows (workflows) with."""
+        """Return the options to create the queue of flows with."""
         return {
             "delivery_limit": None,
             "priorities": 1,

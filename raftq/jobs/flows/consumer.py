@@ -1,6 +1,6 @@
 """Consumes an application's queue of flows in a worker, and starts a `FlowRunner` for each flow.
 
-A flow is a workflow of jobs. Its message (the plan) lists the calls, and a log (the journal) records its progress.
+A flow is a workflow of jobs. Its message lists the calls, and a log (the journal) records its progress.
 
 Rules:
 

@@ -1,7 +1,7 @@
-"""Tells a worker whether a flow (a workflow of jobs) would keep an encrypted task's data in a plain queue or log.
+"""Tells a worker whether a flow would keep an encrypted task's data in a plain queue or log.
 
 A flow's arguments are in the queue of flows, and its results go to the result log and the journal. Its message
-(the plan) lists the encrypted queues that its sender knew, but a sender may see none. So the real queues decide.
+lists the encrypted queues that its sender knew, but a sender may see none. So the real queues decide.
 """
 
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""Extends the visibility timeouts of a worker's flows (workflows of jobs), and limits how many it has at once.
+"""Extends the visibility timeouts of a worker's flows, and limits how many it has at once.
 
 A flow's message stays in flight while its jobs run, so that its next step begins at once. The client's own
 consumer is not used: it keeps at most 10,000 messages in flight, and further flows would wait for those.

@@ -1,4 +1,4 @@
-"""Implements `current().previous`: the jobs of the previous step, as a task in a flow (workflow) sees them.
+"""Implements `current().previous`: the jobs of the previous step, as a task in a flow sees them.
 
 These jobs have succeeded, so their results come from the flow's journal (the log of its progress). All jobs of
 a step ask for the same results. If each read them, the cost would be the product of the two steps' widths.

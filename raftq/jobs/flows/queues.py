@@ -1,4 +1,4 @@
-"""Stores a new flow (a workflow of jobs), and creates the two queues that flows need on first use.
+"""Stores a new flow, and creates the two queues that flows need on first use.
 
 The queue of flows has one message per flow, its plan, which lists the calls (members). The journal is a keyed
 log in which workers record each flow's progress and results.

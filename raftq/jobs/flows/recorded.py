@@ -1,4 +1,4 @@
-"""Runs flows (workflows of jobs) in memory, for `Jobs.testing`.
+"""Runs flows in memory, for `Jobs.testing`.
 
 A flow advances whenever the test calls `drain()`, or asks for the flow's status or result.
 """

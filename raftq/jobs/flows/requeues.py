@@ -1,4 +1,4 @@
-"""Decides how long a flow (a workflow of jobs) stays in its queue when a worker leaves it to other workers.
+"""Decides how long a flow stays in its queue when a worker leaves it to other workers.
 
 Rules:
 

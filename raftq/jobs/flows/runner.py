@@ -1,6 +1,6 @@
-"""Runs one flow (a workflow of jobs) for as long as this worker has its message.
+"""Runs one flow for as long as this worker has its message.
 
-The message (the plan) lists the calls (members) in steps. The runner enqueues a step, waits for its jobs, and
+The message lists the calls (members) in steps. The runner enqueues a step, waits for its jobs, and
 goes on. All its state is in the flow's journal, a keyed log, so any worker can resume after a redelivery.
 
 Rules:

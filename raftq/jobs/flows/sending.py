@@ -1,6 +1,6 @@
 """Enqueues the calls of a flow's step exactly once, even if the worker crashes in the middle.
 
-A flow is a workflow of jobs (its members), listed in one message (its plan). The worker records its intent in
+A flow is a workflow of jobs, listed in one message (its plan). The worker records its intent in
 the flow's journal, sends the calls with dedup ids, and then records their receipts. `raftq.calls.flows.state`
 has the rules for a resend.
 

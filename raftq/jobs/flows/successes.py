@@ -1,4 +1,4 @@
-"""Finds out how a flow's jobs (its members) have ended, and copies the successes to the flow's journal.
+"""Finds out how a flow's jobs have ended, and copies the successes to the flow's journal.
 
 A flow is a workflow of jobs, and the journal is the log of its progress. A success must be there before the
 result log drops it, or a retry would run that member again. A running flow's runner does the copying. A dead

@@ -4,7 +4,7 @@
 2. Once an existing partition has that configuration, it refuses queue-wide operations that were
    planned with the old count (`check_count`), so no subscription can miss a new partition.
 3. Each new partition is created with the confirmed subscriptions of the existing ones, in one command, and
-   then gets their mirrors' retention holds. With `retain="log"`, it also gets the cursors (committed offsets)
+   then gets their mirrors' retention holds. With `retain="log"`, it also gets the cursors
    of readers of all partitions, at offset 0. Otherwise a trim, a deletion and the reported lag would overlook
    what those have yet to read.
 4. `PartitionsAdded` makes them visible.

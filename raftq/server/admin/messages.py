@@ -73,7 +73,7 @@ async def _trim(call: ServerCall, fields: ops.Trim) -> ops.Empty:
 
 
 async def _expected_cursors(call: ServerCall, name: str) -> list[str]:
-    """Return the names of the cursors (committed offsets) of readers of all partitions. This one may lack some.
+    """Return the names of the cursors of readers of all partitions. This one may lack some.
 
     It lacks one that was first committed while it was being added, or before the queue had `retain="log"`.
     In a queue that never grew, only a commit that failed halfway leaves one out, so a trim there

@@ -34,7 +34,7 @@ def subscription_statuses(
     """Each subscription's status, merged over the queue's partitions in this group."""
     found: dict[str, list[ops.SubscriptionStatus]] = {}
     assert isinstance(group.machine, QueueMachine)
-    # Convert to wall time: each group's replicated clock (log time) may be ahead by a different amount.
+    # Convert to wall time: each group's replicated clock may be ahead by a different amount.
     lead = group.raft.lead_micros()
     now = group.raft.log_time() - lead
 

@@ -49,7 +49,7 @@ TRANSFER_ROUNDS_MAX: Final = 10
 
 
 class ClusterController:
-    """Runs on every node, and acts while that node leads the metadata group (group 0)."""
+    """Runs on every node, and acts while that node leads the metadata group."""
 
     def __init__(
         self, context: NodeContext, router: Router, calls: NodeCalls, stats: NodeStats

@@ -1,7 +1,7 @@
 """Finishes a forced recovery: offers the replicas that were recovered on this node to the metadata group.
 
 After a group has lost its quorum, an operator runs `raftq cluster recover` on a stopped node with a surviving
-replica. That replica does not run until the metadata group (group 0) has accepted it. From feature level 3
+replica. That replica does not run until the metadata group has accepted it. From feature level 3
 the node first asks all others for their replicas of the group (`replica_search.py`):
 
     the group works without it        it is moved aside, and the node gets a new replica

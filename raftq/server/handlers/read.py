@@ -207,7 +207,7 @@ def offset_at(
         raise QueueNotFound(f"partition {partition} is not open in its group yet")
     end = state.next_offset
     extent, lead = group.log.extent, machine_of(group).lead
-    # `lead` is how far the group's clock (log time) is ahead of the wall clock. That is unknown for earlier
+    # `lead` is how far the group's clock is ahead of the wall clock. That is unknown for earlier
     # times. Without that correction the offset is too early, never too late.
     if lead is not None and time >= lead.wall:
         time = Micros(lead.log_time_of(time))

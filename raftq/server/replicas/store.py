@@ -1,4 +1,4 @@
-"""Creates, opens and deletes this node's replicas as the metadata group (group 0) directs.
+"""Creates, opens and deletes this node's replicas as the metadata group directs.
 
 The reconciler calls it. A queue group is created in three steps, so that a replica that comes back empty
 never votes:

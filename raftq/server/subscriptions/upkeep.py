@@ -69,7 +69,7 @@ class _SubscriptionUse:
     """
 
     recorded: int = 0
-    """The time in the latest record, on the group's replicated clock (log time)."""
+    """The time in the latest record, on the group's replicated clock."""
     partitions: tuple[tuple[int, int], ...] = ()
     """Each partition that has a copy here: its number, and its `arrival`, which rises when it moves here."""
     expires_micros: int = 0

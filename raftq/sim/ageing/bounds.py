@@ -1,4 +1,4 @@
-"""Shortens expiry times and caps for the simulator's leak check (the ageing mode).
+"""Shortens expiry times and caps for the simulator's leak check.
 
 A run then reaches them within seconds, so a bounded table does not look like a leak.
 

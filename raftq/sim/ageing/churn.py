@@ -1,4 +1,4 @@
-"""The workload of the simulator's leak check (the ageing mode).
+"""The workload of the simulator's leak check.
 
 Jobs, keys, clients, queues and users come and go, beside a few messages that stay. Each kind of churn uses
 new names, and leaves as much live data as it found, so whatever keeps growing is a leak.

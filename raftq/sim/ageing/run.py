@@ -1,4 +1,4 @@
-"""Runs the simulator's leak check (the ageing mode) for one seed.
+"""Runs the simulator's leak check for one seed.
 
 It repeats rounds of churn without faults, measures objects and files after each, and reports what keeps
 growing.

@@ -1,7 +1,7 @@
 """Chooses which copy of a batch to read from a log archive, so that each message is read once.
 
 When a partition moves, its new Raft group imports the batches, so they are in two logs. This module finds the
-copies without reading all of the archive's intervals (a snapshot and the entries after it).
+copies without reading all of the archive's intervals.
 
 As in `logs.copies`, an original is always read. An imported batch is read only if its import was completed (by
 the step ACTIVATE), and the archive has no earlier copy: the original is in another cluster, was pruned, or lies

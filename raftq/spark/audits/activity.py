@@ -1,7 +1,7 @@
 """Counts traffic, redeliveries and time in queue, per queue and hour, for the report of `raftq audit`.
 
 A message's time in queue, or wait, runs from its publish to its first delivery in a subscription. Each task
-sees one interval (a range of entries) of a Raft group's log, so the two may be seen by different tasks:
+sees one interval of a Raft group's log, so the two may be seen by different tasks:
 
     interval 1:  publish ............ |                        `publishes` keeps it for later intervals
     interval 2:                       | ........ delivery      `unpaired` keeps it until `merge`

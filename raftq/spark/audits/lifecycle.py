@@ -2,7 +2,7 @@
 
 The audits of `accounts` share its replay and its summary.
 
-The Raft log stores commands, so a task replays one interval (a range of entries) from a snapshot to get the
+The Raft log stores commands, so a task replays one interval from a snapshot to get the
 events. It checks them against its own model of each subscription: which messages are in flight in which
 delivery (`held`), and which are finished (acked, dead-lettered or discarded). A delivery must not take a
 message that is in flight or finished, and only the delivery that has a message may settle it. The driver then

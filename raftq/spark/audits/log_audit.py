@@ -44,7 +44,7 @@ class LogAudit:
         self._logs = logs
 
     def is_small(self) -> bool:
-        """Whether the logs, and the producers' records of their sends (ledgers), are too small to need Spark.
+        """Whether the logs, and the producers' ledgers, are too small to need Spark.
 
         Counting the entries takes a scan. If the logs are small, `run` reuses it.
         """

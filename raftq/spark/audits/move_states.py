@@ -36,7 +36,7 @@ class StateAspect(NamedTuple):
 
 
 class DescribedState(NamedTuple):
-    """A partition's state when its old group froze (fenced) it, or when it was put into service."""
+    """A partition's state when its old group fenced it, or when it was put into service."""
 
     group: int
     totals: int

@@ -1,8 +1,8 @@
 """Runs the audit `offsets`: each partition's offsets have no gap, from the first to the last acknowledged one.
 
 On each replica, every batch must start where the previous one ended. A compacted batch still records its
-offsets. A missing tail leaves no gap, so the last offsets are compared with the producers' own records
-(ledgers).
+offsets. A missing tail leaves no gap, so the last offsets are compared with the producers'
+ledgers.
 
 The first offset depends on how the log starts:
 

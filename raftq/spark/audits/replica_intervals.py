@@ -1,4 +1,4 @@
-"""Checks one interval (a range of entries) of a Raft log on all replicas that have it, in a task of an audit.
+"""Checks one interval of a Raft log on all replicas that have it, in a task of an audit.
 
 Decoding the batches is the costly part, so only the first replica is decoded. The others recompute their hash
 chains, and share its summary if their hashes are equal. A replica that differs, by damage or by compaction, is

@@ -1,4 +1,4 @@
-"""Runs `raftq export` on a log archive, with one task for each interval (a snapshot and the entries after it).
+"""Runs `raftq export` on a log archive, with one task for each interval.
 
 The tasks finish in any order. So unlike after an export from another source, an interruption can leave holes
 between a partition's files, and the last file does not tell where to continue.

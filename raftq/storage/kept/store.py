@@ -2,7 +2,7 @@
 
 A manifest lists the files. The replica is *complete* if they have every batch that it needs from
 before its log. An incomplete replica cannot lead, and fetches batches from its peers
-(`host/repair/kept.py`). A batch is dead once it is settled (acknowledged) and no audit needs it.
+(`host/repair/kept.py`). A batch is dead once it is settled and no audit needs it.
 
 Rules:
 

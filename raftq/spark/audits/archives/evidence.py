@@ -1,6 +1,6 @@
 """Works out, for the audit of a log archive, which times the archive proves and what it lacks.
 
-The archive stores each Raft group's log as intervals (a snapshot and the entries after it), which a hash
+The archive stores each Raft group's log as intervals, which a hash
 chain of manifest files, the records, lists. Once `audit` has checked the intervals, this module compares
 their coverage with the user's `Expectations`.
 
