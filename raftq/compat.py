@@ -78,6 +78,7 @@ MOVED: Final = {
     "raftq.federation.subscription_notes": "raftq.federation.subscription_markers",
     "raftq.filter_periods": "raftq.filters.periods",
     "raftq.filter_revisions": "raftq.filters.revisions",
+    "raftq.flow_queues": "raftq.calls.flow_queues",
     "raftq.host.outbox": "raftq.host.outgoing",
     "raftq.host.proposals.held": "raftq.host.proposals.deferred",
     "raftq.host.snapshots.keeper": "raftq.host.snapshots.kept_files",

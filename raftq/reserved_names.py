@@ -1,4 +1,4 @@
-"""Every name that raftq uses for itself among its users' cursors, subscriptions, labels and headers.
+"""Every name that raftq uses for itself among its users' cursors, subscriptions, labels, headers, queues and errors.
 
 A cursor is a reader's named, stored offset, and a label is a key and value on a queue. Some features keep their
 state in such names, because every release can store those. Each is declared here once, with its owner and its
@@ -13,14 +13,14 @@ Rules:
 """
 
 from dataclasses import KW_ONLY, dataclass
-from typing import Final, Literal
+from typing import Final, Literal, get_args
 
-Kind = Literal["cursor", "subscription", "label", "header"]
+Kind = Literal["cursor", "subscription", "label", "header", "queue", "error"]
 
 
 @dataclass(frozen=True, slots=True)
 class ReservedName:
-    """One name, or with `is_prefix` all names that begin with `text`."""
+    """One name, or with `is_prefix` all names that begin with `text`, or with `is_suffix` all that end in it."""
 
     kind: Kind
     text: str
@@ -28,12 +28,13 @@ class ReservedName:
     owner: str
     """The package or module that writes it."""
     meaning: str
-    is_copied: bool
-    """Whether a copy that is made through the client carries it. `COPIES` names those for each kind.
+    is_copied: bool = True
+    """Whether a copy that is made through the client carries it. `COPIES` names those, for the kinds that have any.
 
     Partition moves, backups and standbys copy a partition's state whole, and do not consult this.
     """
     is_prefix: bool = False
+    is_suffix: bool = False
     is_node_only: bool = False
     """Clients can neither list nor change this cursor."""
     is_compared: bool = True
@@ -280,7 +281,23 @@ UNIQUE_PARAMETERS_HEADER: Final = _declare(ReservedName(
     is_copied=True,
 ))
 
+# --- Queues and errors that change a node's statistics, and never a delivery -------------------
+
+LONG_RUNNING_QUEUE_SUFFIX: Final = _declare(ReservedName(
+    "queue", "raftq-flows", is_suffix=True, owner="jobs.flows",
+    meaning="This queue's messages are long-running: they stay in flight for up to weeks, and pass from consumer "
+            "to consumer. Nodes count neither that time as their age nor those redeliveries as retries.",
+))
+NO_HANDLER_ERROR_PREFIX: Final = _declare(ReservedName(
+    "error", "UnknownTask: ", is_prefix=True, owner="jobs",
+    meaning="The consumer has postponed this message because it has no handler for it. "
+            "Nodes count it as being retried, although the nack used up no attempt.",
+))
+
 # fmt: on
+
+LONG_RUNNING_EXPLANATION: Final = "They are flows, which stay in flight while they wait for their jobs"
+"""What `raftq queue why` says of the long-running messages in flight."""
 
 DEAD_QUEUE_HEADER: Final = DEAD_HEADER_PREFIX + "queue"
 DEAD_REASON_HEADER: Final = DEAD_HEADER_PREFIX + "reason"
@@ -305,7 +322,7 @@ _NODE_ONLY_CURSORS: Final = _NameSet([each for each in DECLARED if each.is_node_
 _UNCOMPARED_LABELS: Final = _NameSet([each for each in DECLARED if not each.is_compared])
 _UNCOPIED: Final = {
     kind: _NameSet([each for each in DECLARED if each.kind == kind and not each.is_copied])
-    for kind in COPIES
+    for kind in get_args(Kind)
 }
 
 
@@ -313,6 +330,11 @@ def is_internal_cursor(*, queue: str, cursor: str) -> bool:
     """Whether raftq keeps state in this cursor. It then has no reader, and its lag means nothing."""
     is_celery_checkpoint = cursor == "checkpoint" and queue.endswith("kombu.topology")
     return is_celery_checkpoint or cursor in _CURSORS
+
+
+def is_long_running(queue: str) -> bool:
+    """Whether this queue's messages are meant to stay in flight, so that doing so shows no fault."""
+    return queue.endswith(LONG_RUNNING_QUEUE_SUFFIX)
 
 
 def node_only_prefix(cursor: str) -> str | None:

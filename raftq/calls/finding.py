@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from typing import Final, NamedTuple
 
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.format import Call
 from raftq.calls.ids import JobId, not_found
 from raftq.calls.job_state import JobState, latest_record, state_of
@@ -28,7 +29,6 @@ from raftq.client.results import DEFAULT_SUBSCRIPTION, require_complete
 from raftq.client.stored import read_stored
 from raftq.endings import FORWARDED
 from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFound
-from raftq.flow_queues import holds_flows
 
 _FINISHED_MAX: Final = 20_000
 """An id without a position is looked for among this many of a queue's newest finished messages."""

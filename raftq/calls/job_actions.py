@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.flows.overview import has_begun, holds_plan
 from raftq.calls.flows.retry import FlowRetry, grants_to_retry, plan_retry, prepare_retry
 from raftq.calls.forwarded import check_removal, open_return, return_from_log
@@ -26,7 +27,6 @@ from raftq.calls.seen import WAITING, MessageLocation, SeenJob
 from raftq.client.client import AsyncClient
 from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied, InvalidArgument
-from raftq.flow_queues import holds_flows
 from raftq.partial_effects import after_effect
 from raftq.text.plurals import counted
 

@@ -6,7 +6,7 @@ If the application may not create them, errors and checks give an administrator 
 
 from typing import Final
 
-from raftq import flow_queues
+from raftq.calls import flow_queues
 from raftq.text.commands import queue_command, with_options
 
 RESULTS_LOG: Final = "raftq-results"

@@ -10,6 +10,8 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, Self
 
+from raftq.calls.error_texts import without_given_up
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.format import call_id
 from raftq.calls.grants import current_user
 from raftq.calls.ids import JobId
@@ -24,8 +26,6 @@ from raftq.client.message_walk import MessageWalker
 from raftq.client.results import DeadLetter, MessageStatus
 from raftq.client.stored import read_stored
 from raftq.errors import AccessDenied, RaftqError
-from raftq.failures import without_given_up
-from raftq.flow_queues import holds_flows
 from raftq.security.permissions import User
 
 NAMED_MAX: Final = 3

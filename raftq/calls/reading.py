@@ -13,9 +13,9 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from raftq.calls.decoding import abridged, decode_record, is_large
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.format import Call, MalformedTask, decode
 from raftq.endings import DELIVERY_LIMIT, REJECTED
-from raftq.flow_queues import holds_flows
 from raftq.limits import MAX_DECODED_VALUES, MAX_SHOWN_NAME
 
 ATTEMPTS_SPENT: Final = "attempts spent"

@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.job_state import state_of
 from raftq.calls.log_names import is_application_log
 from raftq.calls.member_errors import MemberErrors
@@ -31,7 +32,6 @@ from raftq.client.options import OFFSET_MAX
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.endings import FILTERED
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
-from raftq.flow_queues import holds_flows
 
 FOREIGN_MAX: Final = 2_000
 """Unless it is named, a queue that begins with this many messages that are not jobs is taken to have none."""

@@ -8,6 +8,8 @@ import sys
 from typing import Final, NamedTuple
 
 from raftq.calls.decoding import TOO_LARGE, decoded_bytes
+from raftq.calls.error_texts import UNKNOWN_TASK, is_given_up
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.format import Call, call_id_at
 from raftq.calls.ids import JobId
 from raftq.calls.job_state import state_of
@@ -19,8 +21,7 @@ from raftq.client.message_walk import MessageHolder, MessageStateRange, WalkedMe
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION, Attempt, DeadLetter
 from raftq.endings import FORMER_DEAD_LETTERS
-from raftq.failures import UNKNOWN_TASK, failures_before_death, is_failure, is_given_up
-from raftq.flow_queues import holds_flows
+from raftq.failures import failures_before_death, is_failure
 from raftq.limits import MAX_QUEUE_NAME, MAX_REASON_BYTES, MAX_SHOWN_NESTING
 from raftq.reserved_names import DEAD_HEADER_PREFIX
 

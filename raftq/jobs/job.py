@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any, Generic, Protocol, TypeVar
 
 from raftq.calls.aborts import WAIT_SECONDS
+from raftq.calls.error_texts import without_given_up
 from raftq.calls.flows.plan import FlowPlan
 from raftq.calls.format import InFlow
 from raftq.calls.progress import Progress
@@ -15,7 +16,6 @@ from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
 from raftq.errors import RaftqError
-from raftq.failures import without_given_up
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.outcomes import FinishedJob, result_of

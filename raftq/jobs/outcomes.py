@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 import msgspec
 
+from raftq.calls.error_texts import without_given_up
 from raftq.calls.ids import not_found
 from raftq.calls.job_state import job_state, latest_record, state_of
 from raftq.calls.reading import ATTEMPTS_SPENT
@@ -20,7 +21,6 @@ from raftq.client.administration.message_status import UNFINISHED as UNFINISHED 
 from raftq.client.results import MessageStatus
 from raftq.endings import CANCELLED, DELIVERY_LIMIT
 from raftq.errors import JobFailed, JobNotFound, MessageTooLarge, RaftqError
-from raftq.failures import without_given_up
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.results import may_name_class, read_result, write_result
 from raftq.jobs.values.value_free import class_names, describe_without_values

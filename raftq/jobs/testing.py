@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from raftq.calls.error_texts import as_given_up, is_given_up
 from raftq.calls.flows.plan import FlowPlan
 from raftq.calls.format import InFlow, decode
 from raftq.calls.ids import JobId, not_found
@@ -24,7 +25,6 @@ from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageState, MessageStatus
 from raftq.env import ambient
 from raftq.errors import InvalidArgument, InvalidCall, Timeout
-from raftq.failures import as_given_up, is_given_up
 from raftq.ids import Offset
 from raftq.jobs.absorbing import (
     JOBS_COMPARED_MAX,

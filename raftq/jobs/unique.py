@@ -31,6 +31,7 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from raftq.calls.aborts import abort_log
+from raftq.calls.error_texts import UNKNOWN_TASK
 from raftq.calls.format import MalformedTask, decode, encode, scoped_dedup_id
 from raftq.calls.grants import CheckedGrants, NeededGrant
 from raftq.calls.seen import MessageLocation
@@ -41,7 +42,6 @@ from raftq.client.results import MessageStatus, QueueSummary
 from raftq.client.stored import StoredBodies
 from raftq.env import ambient
 from raftq.errors import AccessDenied, Conflict, InvalidArgument, QueueNotFound, RaftqError
-from raftq.failures import UNKNOWN_TASK
 from raftq.jobs.absorbing import (
     JOBS_COMPARED_MAX,
     QueueRules,

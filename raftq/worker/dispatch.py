@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final, Protocol, runtime_checkable
 
 from raftq.backoff import Backoff
+from raftq.calls.error_texts import WORKER_DIED, as_given_up
 from raftq.client import tracing
 from raftq.client.consuming.confirmations import record_losses
 from raftq.client.consuming.consumer import Consumer
@@ -24,7 +25,7 @@ from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.env import ambient
 from raftq.errors import RaftqError
-from raftq.failures import OVERDUE, WORKER_DIED, as_given_up
+from raftq.failures import OVERDUE
 from raftq.federation.polled import PolledParts
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.queue_options import OPTIONS

@@ -27,12 +27,12 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from raftq.backoff import Backoff
+from raftq.calls.error_texts import HANDLER_DIED
 from raftq.client.consuming.confirmations import record_losses
 from raftq.client.consuming.scheduler import ISOLATION_SECONDS, must_run_alone
 from raftq.client.message import BaseMessage
 from raftq.env.service_output import count_dropped_by_child
 from raftq.errors import InvalidArgument, StaleReceipt
-from raftq.failures import HANDLER_DIED
 from raftq.worker import channel
 from raftq.worker.control import Report
 from raftq.worker.dispatch import NOT_STARTED, DispatchedJob, KilledOutcome, Outcome

@@ -5,6 +5,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftq.calls.finding import JobFinder
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.forwarded import DeadLetterOrigin
 from raftq.calls.grants import current_user
 from raftq.calls.ids import JobId
@@ -17,7 +18,6 @@ from raftq.client.message_walk import MessageStateRange, MessageWalker
 from raftq.client.options import OFFSET_MAX
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import JobNotFound, RaftqError
-from raftq.flow_queues import holds_flows
 from raftq.limits import MIB
 
 _LOOKED_UP_MAX: Final = 20

@@ -4,6 +4,7 @@ import json
 from typing import Any, Final
 
 from raftq.calls.decoding import TOO_LARGE
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.job_queues import NO_WORKER_FOR_FLOWS
 from raftq.calls.reading import with_all_arguments
 from raftq.calls.seen import (
@@ -11,7 +12,6 @@ from raftq.calls.seen import (
     argument_names,
     is_printable,
 )
-from raftq.flow_queues import holds_flows
 
 _CELL_LENGTH: Final = 100
 

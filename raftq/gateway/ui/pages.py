@@ -10,6 +10,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Any, Final
 
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.log_names import is_application_log
 from raftq.client.administration.stats import QueueStats, SubscriptionStats, without_unused_backlog
 from raftq.client.results import (
@@ -22,7 +23,6 @@ from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, Timeout
 from raftq.fitness.assess import assess
 from raftq.fitness.gather import gather
 from raftq.fitness.remedies import Remedies
-from raftq.flow_queues import holds_flows
 from raftq.gateway.ui import many_queues, queue_settings
 from raftq.gateway.ui.attention import failing, most_urgent
 from raftq.gateway.ui.banners import banner

@@ -9,6 +9,7 @@ from urllib.parse import quote, urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.flows.overview import holds_plan, listed_arguments
 from raftq.calls.job_queues import NO_WORKER_FOR_FLOWS
 from raftq.calls.reading import call_in, listed_task
@@ -20,7 +21,6 @@ from raftq.calls.seen import (
     value_text,
 )
 from raftq.client.filter_text import filter_as_text
-from raftq.flow_queues import holds_flows
 from raftq.gateway.ui.queue_settings import grouped
 from raftq.limits import KIB
 from raftq.redaction import redact

@@ -8,12 +8,12 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
+from raftq.calls.error_texts import UNKNOWN_TASK
 from raftq.calls.format import Call, MalformedTask, decode, is_tick
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.message import BaseMessage, NackOptions
 from raftq.client.ports import SECOND_US
 from raftq.env import ambient
-from raftq.failures import UNKNOWN_TASK
 from raftq.jobs.core.task_options import TaskOptions
 from raftq.worker.jobs import JobOptions, Postponed, is_last_attempt
 from raftq.worker.logs import escape, log

@@ -9,12 +9,12 @@ from contextlib import suppress
 from typing import Any
 
 from raftq.calls.aborts import abort_log
+from raftq.calls.error_texts import without_given_up
 from raftq.calls.job_logs import ApplicationInfo, JobRef, runnable_job
 from raftq.calls.progress import first_job, progress_log
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
 from raftq.errors import RaftqError
-from raftq.failures import without_given_up
 from raftq.jobs.core.abort_watch import AbortWatch
 from raftq.jobs.core.log_tail import RecordRenewer
 from raftq.jobs.core.progress_store import AttemptProgress, CheckedProgressLog

@@ -33,7 +33,6 @@ from typing import Any, Final, NamedTuple
 from raftq import levels
 from raftq.filters import describe_filter
 from raftq.filters.near_misses import NearMiss
-from raftq.flow_queues import holds_flows
 from raftq.host.alarms import full_text
 from raftq.limits import MAX_FAILED_SPANS, SECOND
 from raftq.presence.facts import Consumer
@@ -42,6 +41,7 @@ from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.queue.ordering.message_groups import SEARCH_WINDOW
 from raftq.queue.ordering.per_key import WINDOW
 from raftq.queue.state.throttle import PAUSED
+from raftq.reserved_names import LONG_RUNNING_EXPLANATION, is_long_running
 from raftq.server.admin.limit_reasons import limit_reasons
 from raftq.server.admin.topic_reasons import near_miss_text, queue_full_text
 from raftq.server.stats.failures import (
@@ -330,8 +330,8 @@ def _moving_or_not(
     yield from failing
     if total.in_flight:
         prospect = f"Unless they are settled or extended, redelivery begins at {total.when(total.next_expiry)}"
-        if holds_flows(state.queue):  # A flow is a workflow job.
-            prospect = "They are flows, which stay in flight while they wait for their jobs"
+        if is_long_running(state.queue):
+            prospect = LONG_RUNNING_EXPLANATION
         yield QueueReason(
             "in_flight",
             f"{_messages(total.in_flight)} in flight, delivered and not settled yet: "

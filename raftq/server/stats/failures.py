@@ -15,8 +15,6 @@ from itertools import chain, islice, pairwise
 from typing import Final, NamedTuple
 
 from raftq.endings import FAILURES
-from raftq.failures import UNKNOWN_TASK
-from raftq.flow_queues import holds_flows
 from raftq.ids import GroupId, QueueId
 from raftq.limits import SECOND
 from raftq.queue.consuming.requeueing import NACKED
@@ -24,6 +22,7 @@ from raftq.queue.state.dead_letters import DeadLetters
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.spans import MessageSpan, last_error
+from raftq.reserved_names import NO_HANDLER_ERROR_PREFIX, is_long_running
 from raftq.server.stats.rates import WINDOW_SECONDS
 
 # The alert RaftqQueueFailing in deploy/prometheus/alerts.yml has the same thresholds.
@@ -121,7 +120,7 @@ class RecentFailures:
 def is_failing(*, retrying: int, repeating: int, settle_rate: float, died: int = 0) -> bool:
     """Whether many messages are failing or being dead-lettered, or several fail again and again.
 
-    The share keeps a busy queue's transient errors from counting as many. A task that always fails
+    The share keeps a busy queue's transient errors from counting as many. A kind of message that always fails
     in such a queue is caught by its repeated failures, or else by its dead letters.
     """
     many = max(RETRYING_MIN, RETRYING_SHARE_MIN * settle_rate * WINDOW_SECONDS)
@@ -138,7 +137,7 @@ def failures_of(
 ) -> RecentFailures:
     """The failures of the subscription `name` in these partitions of one group, at the log time `now`.
 
-    A flow, a job that waits for other jobs, is not being retried just because it has outlived some workers.
+    A long-running message is not being retried just because it has outlived some consumers.
     It would count as such for weeks.
     """
     failures = RecentFailures(died=len(forwarded))
@@ -155,7 +154,7 @@ def failures_of(
             _add_delayed(failures, subscription, partition.next_offset, most)
             delayed_retries = failures.retrying - retrying_elsewhere
             failures.postponed += subscription.delayed.messages - delayed_retries
-            if not holds_flows(queue_name):
+            if not is_long_running(queue_name):
                 failures.add(_due_spans(partition, subscription, most // 2))
     return failures
 
@@ -205,8 +204,8 @@ def _is_retry(span: MessageSpan) -> bool:
         return False
     last = span.history[-1]
     if not span.failures:
-        # Unlike other postponed messages, a job of an unknown task is dead-lettered unless somebody acts.
-        return last.outcome == NACKED and last.error.startswith(UNKNOWN_TASK)
+        # Unlike other postponed messages, one without a handler is dead-lettered unless somebody acts.
+        return last.outcome == NACKED and last.error.startswith(NO_HANDLER_ERROR_PREFIX)
     is_postponed = last.outcome == NACKED and not last.error and _nacks(span) > span.failures
     return not is_postponed
 

@@ -8,7 +8,6 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftq.flow_queues import holds_flows
 from raftq.host import Group
 from raftq.ids import GENERATION_OFFSETS, Micros, Offset, Partition, QueueId
 from raftq.limits import KIB, SECOND
@@ -16,6 +15,7 @@ from raftq.presence import StatusTableRow
 from raftq.presence.facts import CONSUMERS
 from raftq.queue.administration import backlog
 from raftq.queue.config import DEFAULT_SUBSCRIPTION
+from raftq.reserved_names import is_long_running
 from raftq.server.context import machine_of
 from raftq.server.stats.failures import ForwardedDeadLetters, failures_of
 from raftq.server.stats.hosted import hosted
@@ -187,7 +187,7 @@ def sample_queue(
             sample.failed_spans = subscription.failed_spans
             sample.deliverable = subscription.deliverable
             sample.limit = holding_limit(subscription, group.raft.log_time())
-            if holds_flows(queue_name):  # Workflow jobs stay in flight while they wait.
+            if is_long_running(queue_name):
                 oldest = backlog.oldest_untaken_offset(subscription)
             else:
                 oldest = backlog.oldest_offset(partition, subscription)

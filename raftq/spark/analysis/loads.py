@@ -10,7 +10,7 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raftq.failures import WORKER_DIED
+from raftq.calls.error_texts import WORKER_DIED
 from raftq.limits import SECOND
 from raftq.spark.analysis import aggregates, columns, rollups
 from raftq.spark.analysis.aggregates import Crasher, ErrorGroup, KeyLoad, Stretch

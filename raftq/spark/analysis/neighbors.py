@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from raftq.flow_queues import holds_flows
+from raftq.calls.flow_queues import holds_flows
 from raftq.limits import SECOND
 from raftq.spark.analysis import columns, rollups
 from raftq.spark.analysis.aggregates import HOLD_SECONDS_MIN, Neighbor, Share, Stretch, Usage

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from raftq.accounting.balance import Balance
-from raftq.flow_queues import holds_flows
+from raftq.calls.flow_queues import holds_flows
 from raftq.limits import SECOND
 from raftq.past.record import utc
 from raftq.spark.analysis import figures

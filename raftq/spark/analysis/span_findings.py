@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from raftq.calls.error_texts import UNKNOWN_TASK
+from raftq.calls.flow_queues import holds_flows
 from raftq.endings import KEY_DELETED, OVERFLOW, PURGED, RETENTION, SUPERSEDED, TTL_EXPIRED
-from raftq.failures import UNKNOWN_TASK
-from raftq.flow_queues import holds_flows
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import FAILED_MINUTE_SECONDS, Details, Stretch, Totals, hull
 from raftq.spark.analysis.causes import crashes_and_hangs, kinds

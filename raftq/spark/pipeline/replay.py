@@ -18,12 +18,12 @@ from typing import Any, Final
 
 from pyspark.sql import SparkSession
 
+from raftq.calls.flow_queues import holds_flows
 from raftq.client.partitions import PartitionClient
 from raftq.client.results import SubscriptionCounts
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.filters import encode_filter
-from raftq.flow_queues import holds_flows
 from raftq.limits import SECOND
 from raftq.queue_options import DELIVERY_OPTIONS, STORED, options_of
 from raftq.spark import tasks as spark_tasks

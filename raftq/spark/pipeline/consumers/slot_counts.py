@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Final
 
+from raftq.calls.flow_queues import holds_flows
 from raftq.errors import InvalidArgument
-from raftq.flow_queues import holds_flows
 from raftq.security.permissions import SEPARATOR, split_pattern
 from raftq.spark.pipeline.consumers.slots import SLOTS_MAX
 

@@ -7,9 +7,11 @@ that is dead, or that waits for a worker, is assessed like any job.
 
 from typing import Final
 
-NAME: Final = "raftq-flows"
+from raftq.reserved_names import LONG_RUNNING_QUEUE_SUFFIX, is_long_running
+
+NAME: Final = LONG_RUNNING_QUEUE_SUFFIX
 """It follows the application's prefix."""
 
 
 def holds_flows(queue: str) -> bool:
-    return queue.endswith(NAME)
+    return is_long_running(queue)
