@@ -48,7 +48,7 @@ def empty_cluster() -> ArchiveRepository:
     """The archive of a cluster that has just created the queue."""
     sys.path.append(str(ROOT / "tests"))
     store = MemoryStore()
-    with import_module("support.server_world").World("n1", groups=1) as world:
+    with import_module("support.server_world").ServerCluster("n1", groups=1) as world:
         helpers = import_module("support.archive_world")
         helpers.work(world, 0, partitions=1)
         helpers.archive(world, store)

@@ -10,7 +10,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from archive_audits import audit, planned
 from support.archive_world import archive, contents, finish, intervals, work
 from support.recovery_world import Disaster
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.small_segments import SMALL
 
 from raftq.archive.format import HEAD, NEWEST_PRUNE
@@ -31,7 +31,7 @@ def states(report, group=1):
 
 @pytest.fixture
 def world():
-    with World("n1", groups=1, tuning=SMALL) as made:
+    with ServerCluster("n1", groups=1, tuning=SMALL) as made:
         yield made
 
 
@@ -166,7 +166,7 @@ def test_a_message_in_flight_is_followed_through_a_move(monkeypatch):
         await client.cluster.move_partition("jobs", 0, 3 - group)
         await client.ack(held)
 
-    with World("n1", groups=2, tuning=SMALL) as world:
+    with ServerCluster("n1", groups=2, tuning=SMALL) as world:
         work(world, 3, partitions=1)
         world.carry_out(move)
         work(world, 3)

@@ -25,7 +25,7 @@ from support.archive_world import (
     work,
 )
 from support.recovery_world import Disaster
-from support.server_world import CLIENT_PORT, SECOND, World
+from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 from support.small_segments import SMALL
 
 from raftq import AsyncClient
@@ -57,7 +57,7 @@ HOUR = 3_600 * SECOND
 
 @pytest.fixture
 def world():
-    with World("n1", groups=1, tuning=SMALL) as made:
+    with ServerCluster("n1", groups=1, tuning=SMALL) as made:
         work(made, 0, partitions=1)
         yield made
 
@@ -249,11 +249,11 @@ def test_old_damage_in_an_idle_group_is_outside_a_later_span(world, store):
 
 def test_a_group_that_a_restore_took_is_lost(store, tmp_path):
     path = tmp_path / "ledger"
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         work(world, 0, "own", dedicated=True)
         rows = sent(world, path, 5, "own")
         archive(world, store, with_users=False)
-    with World("n1", groups=1) as restored:
+    with ServerCluster("n1", groups=1) as restored:
         restored.run(20)
         assert "no longer in the cluster" in archive(restored, store, with_users=False).warnings[0]
     assert any("group 2 is no longer" in each for each in audit(store).coverage.missing)
@@ -318,7 +318,7 @@ def test_a_log_that_is_no_longer_copied_is_pruned_and_can_be_resumed(world, stor
 
 def test_another_log_of_the_same_length_is_a_fork(store):
     def same_cluster(size, pause):
-        with World("n1", groups=1) as world:
+        with ServerCluster("n1", groups=1) as world:
             work(world, 2, partitions=1)
             world.run(pause)
             work(world, 1, size=size)

@@ -7,7 +7,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from archive_audits import audit
 from support.archive_world import archive, catch_up, connector, contents, finish, following
 from support.server_moves import groups_of, move
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq import levels
 from raftq.archive import format as formats
@@ -61,7 +61,7 @@ def test_filtered_and_acknowledged_messages_stay_apart_and_none_is_lost(monkeypa
             await check_histories(cluster)
 
     monkeypatch.setattr(filtering, "KEPT_RANGES", 4)
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(lambda client: work(client, options))
         queue = world.group("n1", 0).machine.queue_by_name("orders")
         [partition] = world.group("n1", queue.groups[0]).machine.partitions_of(queue.queue)
@@ -78,7 +78,7 @@ def test_the_first_filter_closes_a_growing_archive_to_older_tools(monkeypatch):
         marked = [item for item in store.files.items() if item[1].startswith(b"raftq-archive ")]
         return max(formats.version_of(*item) for item in marked)
 
-    with World("n1", groups=1) as world, following(world, store := MemoryStore()) as job:
+    with ServerCluster("n1", groups=1) as world, following(world, store := MemoryStore()) as job:
         world.carry_out(lambda client: client.create_queue("orders"))
         catch_up(world, job)
         assert newest_version() == 2

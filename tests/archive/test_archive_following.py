@@ -18,7 +18,7 @@ from support.archive_world import (
 )
 from support.recovery_world import Disaster
 from support.secured_world import PASSWORD, SecuredWorld, verifier
-from support.server_world import SECOND, World
+from support.server_world import SECOND, ServerCluster
 from support.small_segments import SMALL
 
 from raftq.archive import archiver
@@ -48,7 +48,7 @@ LIFE = ["published", "delivered", "acknowledged"]
 
 @pytest.fixture
 def world():
-    with World("n1", groups=1, tuning=SMALL) as made:
+    with ServerCluster("n1", groups=1, tuning=SMALL) as made:
         yield made
 
 
@@ -132,7 +132,7 @@ def test_it_resumes_after_a_kill_at_every_store_operation(world, store, prunes):
 
 
 def test_following_survives_failovers_new_groups_and_compaction(store):
-    with World(groups=1, tuning=SMALL) as world:
+    with ServerCluster(groups=1, tuning=SMALL) as world:
         work(world, 1, audit_retention=0)
         with following(world, store) as job:
             for group in (1, 0):
@@ -155,7 +155,7 @@ def test_following_survives_failovers_new_groups_and_compaction(store):
 )
 def test_random_faults_of_the_store_and_a_node_leave_no_gap(store, seed):
     draw = random.Random(seed)
-    with World(groups=1, seed=seed, tuning=SMALL) as world:
+    with ServerCluster(groups=1, seed=seed, tuning=SMALL) as world:
         faults = [
             (world.kill, world.start),
             (lambda n: world.nodes.pop(n) and world.machines[n].power_loss(), world.start),
@@ -306,7 +306,7 @@ def test_credentials_that_may_not_delete_suffice(world, store):
 def test_a_second_archiver_and_another_cluster_are_refused(world, store):
     with following(world, store), pytest.raises(Busy, match="`raftq archive` is running"):
         archive(world, store, machine="b")
-    with World("n1", seed=5) as other, pytest.raises(InvalidArgument, match="its own DEST"):
+    with ServerCluster("n1", seed=5) as other, pytest.raises(InvalidArgument, match="its own DEST"):
         archive(other, store)
 
 

@@ -12,7 +12,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from archive_audits import audit
 from support.archive_world import DyingStore, archive, archiver, catch_up, contents, work
-from support.server_world import SECOND, World
+from support.server_world import SECOND, ServerCluster
 from support.small_segments import SMALL
 
 from raftq.archive.contents import ArchiveContents
@@ -186,7 +186,7 @@ class Run:
     "seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 101))]
 )
 def test_no_evidence_is_deleted_and_no_damaged_archive_passes(seed):
-    with World("n1", groups=1, seed=seed, tuning=SMALL) as world:
+    with ServerCluster("n1", groups=1, seed=seed, tuning=SMALL) as world:
         work(world, 0, partitions=1)
         run = Run(world, seed)
         actions = [run.kill, run.swap, run.copy, run.spoil_head] * 3

@@ -17,7 +17,7 @@ from support.move_faults import (
     with_other_body,
 )
 from support.server_moves import groups_of, move
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.archive.writer import IntervalSizes
 from raftq.sim.backups.store import MemoryStore
@@ -25,7 +25,7 @@ from raftq.sim.backups.store import MemoryStore
 
 def archived_move():
     """Nearly every entry is an interval."""
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(partial(moved_once, world=world))
         archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_micros=0))
     return store
@@ -42,7 +42,7 @@ def test_a_message_that_is_delivered_after_a_move_has_its_time_in_queue():
         await move(client, "q", group=3 - (await groups_of(client, "q"))[0])
         assert await client.receive("q")
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)
         world.run(1)  # The closed client's message is requeued, and both archives must have that.
         archive(world, whole := MemoryStore())

@@ -7,7 +7,7 @@ import pytest
 from support.archive_world import archive, contents, intervals, work
 from support.secured_world import PASSWORD, verifier
 from support.server_moves import call
-from support.server_world import CLIENT_PORT, SECOND, World
+from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 
 from raftq.archive import journal
 from raftq.archive.rounds import ArchiverRounds
@@ -22,7 +22,7 @@ HOUR = 3_600
 
 @pytest.fixture
 def world():
-    with World("n1", groups=2) as made:
+    with ServerCluster("n1", groups=2) as made:
         work(made, 8, partitions=2)
         yield made
 

@@ -11,7 +11,7 @@ import pyarrow.dataset
 from support.archive_workload import counted, read, record, save_both, write_store
 from support.archive_world import archive, catch_up, following, intervals, work
 from support.recordings import played, run_backwards
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.small_segments import SMALL
 from typer.testing import CliRunner
 
@@ -116,7 +116,7 @@ def test_bounds_choose_the_messages_and_an_export_continues_after_them(saved, tm
 
 @pytest.fixture(scope="module")
 def two_groups():
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         work(world, 9, partitions=1)
         work(world, 2, "own", dedicated=True)
         archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=9))
@@ -166,7 +166,7 @@ def test_duplicates_are_known_after_truncations_and_a_changed_window(tmp_path, i
             await client.send("jobs", body, dedup_id="a")
         await client.ack(await client.receive("jobs"))
 
-    with World("n1", groups=1, tuning=SMALL) as world:
+    with ServerCluster("n1", groups=1, tuning=SMALL) as world:
         work(world, 0, "other", partitions=1)
         with following(world, store, sizes=sizes) as job:
             world.carry_out(repeat)
@@ -183,12 +183,12 @@ def test_duplicates_are_known_after_truncations_and_a_changed_window(tmp_path, i
 
 def test_a_restore_that_the_archiver_has_missed_gives_no_offset_twice(tmp_path):
     store = MemoryStore()
-    with World("n1", groups=1, tuning=SMALL) as world:
+    with ServerCluster("n1", groups=1, tuning=SMALL) as world:
         work(world, 1, audit_retention=0)
         world.carry_out(lambda client: client.send_many("jobs", [b"lost"] * 50))
         archive(world, store)
     # The same seed gives a cluster with the same id, like one that was put back to its beginning.
-    with World("n1", groups=1, tuning=SMALL) as restored:
+    with ServerCluster("n1", groups=1, tuning=SMALL) as restored:
         restored.run(20)
         work(restored, 40, size=4_000, audit_retention=0)
         restored.run(20)

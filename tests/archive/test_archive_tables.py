@@ -23,7 +23,7 @@ from support.archive_workload import (
 from support.archive_world import archive, catch_up, contents, following, intervals, work
 from support.recovery_world import Disaster
 from support.server_moves import groups_of, move
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.small_segments import SMALL
 
 from raftq.archive import archiver
@@ -137,7 +137,7 @@ def test_a_name_stands_for_the_newest_queue_before_until(saved):
 
 
 def test_a_queue_skips_other_groups_and_the_time_outside_its_life(tmp_path, opened):
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         work(world, 12, partitions=1)
         work(world, 5, "own", dedicated=True)
         work(world, 2, "brief", partitions=1)
@@ -228,7 +228,7 @@ def test_stored_archives_of_both_formats_need_no_passphrase(tmp_path, version):
 
 def test_a_plan_stays_readable_while_the_archiver_goes_on(tmp_path):
     store = MemoryStore()
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         work(world, 3, partitions=1)
         with following(world, store) as job:
             work(world, 2)
@@ -254,7 +254,7 @@ def test_a_gap_is_reported_and_shows_no_delivery_twice(tmp_path, monkeypatch):
         await client.send("held", b"for long")
         assert await client.lease("held", visibility_timeout=3_000)
 
-    with World("n1", groups=1, tuning=SMALL) as world:
+    with ServerCluster("n1", groups=1, tuning=SMALL) as world:
         work(world, 3, audit_retention=0)
         work(world, 0, "held", audit_retention=0)
         world.carry_out(lease)
@@ -316,7 +316,7 @@ def test_a_pruned_start_is_a_gap_only_for_a_bound_and_a_copy_replaces_its_origin
         await client.send("q", b"4")
 
     store = MemoryStore()
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(begin)
         world.run(1)
         archive(world, store)
@@ -349,7 +349,7 @@ def test_the_plan_reads_only_the_intervals_around_a_move(tmp_path, opened):
             await client.send("q", b"%d" % number)
             await asyncio.sleep(0.1)
 
-    with World("n1", groups=2) as world, pytest.MonkeyPatch.context() as patch:
+    with ServerCluster("n1", groups=2) as world, pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftq.spark.archived_logs.copies._CLOCK_SKEW_MICROS", 100_000)
         world.carry_out(scenario)
         archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=2))

@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 from support.backup_world import drain, in_new_cluster, new_repository, run
 from support.server_moves import call
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.standby_world import Sites, following, states, sync
 
 from raftq.backup.cluster import ClusterRequests
@@ -64,7 +64,7 @@ def test_a_backup_ends_beside_short_lived_queues(monkeypatch, page_bytes):
 
     monkeypatch.setattr(ConsistentCut, "take", counted)
     monkeypatch.setattr(catalog, "_PAGE_BYTES", page_bytes)
-    with World(groups=3) as world:
+    with ServerCluster(groups=3) as world:
         run(world, scenario)
     assert len(takes) <= (1 if page_bytes > 400 else 3)
     assert in_new_cluster(repository, lambda client: drain(client, "q")) == [b"m"]
@@ -157,7 +157,7 @@ def test_what_a_delete_forwards_during_the_cut_is_in_the_backup(monkeypatch, mom
         monkeypatch.setattr(ConsistentCut, "take", beside_delete)
         await create(client, repository, needs="all")
 
-    with World(groups=3) as world:
+    with ServerCluster(groups=3) as world:
         run(world, scenario)
     assert in_new_cluster(repository, lambda client: drain(client, "dead")) == [b"m"]
 
@@ -178,7 +178,7 @@ def test_a_delete_that_cannot_forward_makes_only_its_target_incomplete():
         assert manifest.incomplete == ["dead"]
         assert [each.name for each in manifest.queues] == ["other", "dead"]
 
-    with World(groups=3) as world:
+    with ServerCluster(groups=3) as world:
         run(world, scenario)
     assert in_new_cluster(repository, lambda client: drain(client, "dead")) == [b"m"]
 

@@ -9,7 +9,7 @@ from support.backup_world import drain, new_repository
 from support.kept_files import TUNING, kept_paths
 from support.promotion_world import sync_without_commit
 from support.server_moves import call, groups_of, move
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.standby_world import Site, Sites, following, numbered, roll_back, sync
 
 from raftq import levels
@@ -73,7 +73,7 @@ def test_a_move_raises_the_level_of_its_target_and_keeps_the_removals():
         await move(client, "log", group=3 - source)
         await check_a_is_removed(world, client)
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)
 
 

@@ -12,7 +12,7 @@ from support.backup_world import drain, new_repository
 from support.kept_copies import churn
 from support.kept_files import TUNING
 from support.server_moves import call, groups_of, move
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.standby_world import Sites, following, numbered, roll_back
 
 from raftq.backup.create import create
@@ -96,7 +96,7 @@ def test_a_read_that_starts_inside_a_batch_gets_singles(compression):
             (offset, whole.appended_at, Batch(whole.data).single(offset)) for offset in (41, 42, 43)
         ]
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario)
 
 
@@ -117,7 +117,7 @@ def test_a_move_goes_on_inside_a_batch_with_more_singles_than_fit_in_a_piece(mon
         stored = [each.body async for each in client.reader("q", start=40, follow=False)]
         assert stored == [*numbered(1_160, 40), b"later"]
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)
 
 
@@ -180,7 +180,7 @@ def test_an_incremental_backup_takes_a_batch_and_its_singles_as_equal(is_first_s
         await restore(client, repository, second)
         await check_dead_letters(client)
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario)
 
 
@@ -234,7 +234,7 @@ def test_a_full_piece_ends_between_the_singles_of_different_batches(monkeypatch)
                 found.append([each.base_offset for each, _ in pieces.decode(reply["data"], 0)])
         assert found == [live[:3], live[3:6], live[6:]]
 
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(scenario)
 
 
@@ -267,7 +267,7 @@ def test_a_receipt_finds_its_single_in_a_restored_queue_but_not_in_a_new_one(way
         with shown_as_split():
             assert (await client.redrive("q", offsets=[receipts[70]])).count == 0
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario)
 
 
@@ -299,5 +299,5 @@ def test_a_move_that_restarts_while_its_state_is_loaded_needs_no_more_batches(mo
     monkeypatch.setattr(partition_import, "_VERIFIED_AT_ONCE_BYTES", 0)
     monkeypatch.setattr(partition_export, "read_piece", changing)
     monkeypatch.setattr(PartitionCopy, "finish", interrupted)
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from support.backup_world import HOUR, back_up, drain, in_new_cluster, new_repository, run
 from support.server_moves import call, groups_of, move, start_move
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.backup.cluster import ClusterRequests
 from raftq.backup.create import create
@@ -34,7 +34,7 @@ EAGER = Tuning(
 
 @pytest.fixture
 def cluster():
-    with World(groups=2) as world:
+    with ServerCluster(groups=2) as world:
         yield world
 
 
@@ -216,7 +216,7 @@ def test_retention_waits_until_the_cut_is_saved(monkeypatch):
     take = ConsistentCut.take
     monkeypatch.setattr(ConsistentCut, "take", filled)
     monkeypatch.setattr(PartitionSaver, "finish", consumed_first)
-    with World("n1", tuning=EAGER) as world:
+    with ServerCluster("n1", tuning=EAGER) as world:
         options = {"audit_retention": 0, "compression": "none"}
         run(world, lambda client: client.create_queue("q", **options))
         back_up(world, repository)
@@ -252,7 +252,7 @@ def test_backups_under_moves_and_leader_changes_lose_nothing(seed):
             found = {body for name in "ab" for body in await drain(client, f"{name}{number}")}
             assert found == set(BODIES)
 
-    with World(groups=2, seed=seed, tuning=EAGER) as world:
+    with ServerCluster(groups=2, seed=seed, tuning=EAGER) as world:
         run(world, scenario)
 
 

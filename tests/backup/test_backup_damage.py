@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 from support.backup_world import drain, new_repository, run
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.backup import restore as restoring
 from raftq.backup.create import create
@@ -43,7 +43,7 @@ def backed_up(*, finished=0, prepare=None, **options):
                     await prepare(client)
             await create(client, repository)
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, work)
     return repository
 
@@ -71,7 +71,7 @@ def state_file(repository, partition=0):
 
 
 def in_target(work, **options):
-    with World("n1", seed=9, **options) as world:
+    with ServerCluster("n1", seed=9, **options) as world:
         return run(world, work)
 
 
@@ -273,7 +273,7 @@ def test_a_loss_in_any_kind_of_queue_outlasts_a_restart_of_three_nodes(options, 
         await restore(client, repository, repository.manifest(), accept_loss=True)
         await client.send("q", body(32), key=b"a")
 
-    with World(seed=9) as world:
+    with ServerCluster(seed=9) as world:
         run(world, work)
         for name in world.names:
             world.kill(name)
@@ -431,7 +431,7 @@ def test_a_lost_message_can_be_sent_again_with_its_dedup_id():
     async def then(client):
         return [each.duplicate for each in await send_all(client)], await drain(client, "q")
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, work)
     spoil(repository, 1)
     _, (duplicates, delivered) = restored(repository, then, accept_loss=True)
@@ -448,7 +448,7 @@ def test_the_next_backup_reports_a_missing_file_or_a_damaged_manifest(file):
         await client.send("q", body(0))
         return await create(client, repository)
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         manifest = run(world, first)
         if file == "manifest":
             name = f"backups/{manifest.name}"

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 from support.backup_world import HOUR, back_up, drain, new_repository, run
-from support.server_world import CLIENT_PORT, SHORT_LOGS, World
+from support.server_world import CLIENT_PORT, SHORT_LOGS, ServerCluster
 from support.standby_world import Site, sync
 
 from raftq import AsyncClient
@@ -35,7 +35,7 @@ KINDS = {
 
 @pytest.fixture
 def node():
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         yield world
 
 
@@ -147,7 +147,7 @@ def test_a_promoted_replica_agrees_with_one_that_decodes_again(node, monkeypatch
 
 
 def later_cluster(seconds, *names, **config):
-    world = World(*names, seed=5, groups=1, start=False, **config)
+    world = ServerCluster(*names, seed=5, groups=1, start=False, **config)
     for machine in world.machines.values():
         machine.clock.jump_wall(seconds * SECOND)
     world.start()

@@ -9,7 +9,7 @@ from support.backup_world import new_repository
 from support.kept_copies import check_unharmed, churn, groups
 from support.kept_files import EVENTS, TUNING, age, check_all_is_there, find
 from support.server_moves import cancel, finished, groups_of, held_at_fence, start_move
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.standby_world import Sites, sync
 
 from raftq.backup.create import create
@@ -79,7 +79,7 @@ def test_a_partition_moves_away_and_back():
         await asyncio.sleep(5)
         await check_all_is_there(client)
 
-    with World("n1", groups=2, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=2, tuning=TUNING) as world:
         world.carry_out(scenario)
         assert all(each.machine.passing for each in groups(world))
         check_unharmed(world)
@@ -123,7 +123,7 @@ def test_compaction_that_outlasts_a_move_keeps_audit_retention(
         assert [each.duplicate async for each in reader] == [False, True] * 10
 
     monkeypatch.setattr(Truncator, "propose", slowly)
-    with World("n1", groups=2, tuning=replace(TUNING, log_entries=log_entries)) as world:
+    with ServerCluster("n1", groups=2, tuning=replace(TUNING, log_entries=log_entries)) as world:
         world.carry_out(scenario)
 
 
@@ -158,7 +158,7 @@ async def delivered(client):
 
 def test_every_reader_gets_past_damage_on_the_leader():
     readers = {backed_up: EVENTS[0], read_by_time: EVENTS[0], listed: b"old", delivered: b"old"}
-    with World(groups=1, tuning=TUNING) as world:
+    with ServerCluster(groups=1, tuning=TUNING) as world:
         world.carry_out(age)
         for read, body in readers.items():
             world.run(5)

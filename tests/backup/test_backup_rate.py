@@ -3,7 +3,7 @@
 import asyncio
 
 from support.backup_world import new_repository, run
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.backup.create import create
 
@@ -28,5 +28,5 @@ def test_the_budget_of_one_busy_leader_allows_the_target_rate():
         sending.cancel()
         return manifest.size / 1e6 / (now() - begin)
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         assert TARGET_MEGABYTES_PER_SECOND < run(world, scenario) < 2 * TARGET_MEGABYTES_PER_SECOND

@@ -8,7 +8,7 @@ from support.backup_world import HOUR, back_up, drain, in_new_cluster, new_repos
 from support.secured_world import PASSWORD, SecuredWorld
 from support.server_moves import call, groups_of, move
 from support.server_twins import CALLS, Twin
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.backup import restore as restoring
 from raftq.backup.cluster import ClusterRequests
@@ -28,7 +28,7 @@ from raftq.wire import operations as ops
 
 @pytest.fixture
 def node():
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         yield world
 
 
@@ -145,7 +145,7 @@ def test_links_follow_new_names_or_are_dropped_with_a_warning(node):
         return result.warnings, await drain(client, "q")
 
     run(node, scenario)
-    with World("n1", seed=2) as other:
+    with ServerCluster("n1", seed=2) as other:
         (first, second), bodies = run(other, alone)
     assert ("colocate_with" in first, "dead_letter_queue" in second, bodies) == (True, True, [b"m"])
 
@@ -279,7 +279,7 @@ def test_a_queue_is_shown_as_restoring_until_its_restore_has_finished(monkeypatc
         await restore(client, repository, manifest, names={"q": "r"})
         assert (await client.describe_queue("r")).depth == 1
 
-    with World(groups=2) as world:
+    with ServerCluster(groups=2) as world:
         manifest = run(world, begin)
         for state, backup in ("restoring", manifest.name), ("active", None):
             if backup is None:
@@ -337,7 +337,7 @@ def test_a_restore_that_dies_after_creating_a_queue_takes_no_message(monkeypatch
             await restore(client, repository, partial, names={"q": "q"})
         assert await client.list_queues() == []
 
-    with World(groups=2) as world:
+    with ServerCluster(groups=2) as world:
         run(world, scenario)
 
 
@@ -496,9 +496,9 @@ def test_queues_that_transactions_use_together_stay_together(first, count, group
         assert saved["a"].reach == manifest.queues[1].reach
         await transact(client, "a", "b", keys)
 
-    with World("n1", groups=1) as old:
+    with ServerCluster("n1", groups=1) as old:
         manifest = run(old, fill)
-    with World("n1", groups=3, seed=2) as new:
+    with ServerCluster("n1", groups=3, seed=2) as new:
         run(new, check)
 
 

@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 from support import seaweed
 from support.backup_world import back_up, drain, in_new_cluster, run
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.backup.prune import prune
 from raftq.backup.repository import BackupRepository
@@ -26,7 +26,7 @@ def node(s3):
         for body in BODIES:
             await client.send("q", body)
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, fill)
         yield world
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from support.backup_world import HOUR, back_up, drain, in_new_cluster, new_repository, run
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.standby_world import Sites, sync
 
 from raftq.backup import create as creating
@@ -34,7 +34,7 @@ YEAR = 365 * 24 * HOUR
 
 @pytest.fixture
 def node():
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, lambda client: client.create_queue("q"))
         send(world, b"1")
         yield world
@@ -229,7 +229,7 @@ def test_the_lease_of_a_backup_that_died_on_a_wrong_clock_is_void(node):
 
 def test_of_two_clusters_that_begin_in_an_empty_store_the_later_is_refused(node, monkeypatch):
     repository, other, save = new_repository(), new_repository(), creating._BackupRun._save
-    with World("n1", seed=7) as world:
+    with ServerCluster("n1", seed=7) as world:
         first = back_up(world, other)
 
     async def overtaken(self):

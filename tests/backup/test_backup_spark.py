@@ -13,7 +13,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 import pyarrow as pa
 from msgspec.structs import replace
 from support.both_engines import on_both_engines
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq import batch
 from raftq.backup import manifest as manifests
@@ -96,7 +96,7 @@ def recorded(tmp_path_factory):
                 await client.ack(await client.receive("orders", max_messages=10))
             await create(client, made.repository)
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.carry_out(scenario, ledger=made.ledger)
     return directory
 

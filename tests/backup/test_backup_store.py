@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from support.backup_world import back_up, drain, in_new_cluster, new_repository, run
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.backup.create import create
 from raftq.backup.locks import LOCK_MICROS
@@ -25,7 +25,7 @@ def body(number):
 
 @pytest.fixture
 def node():
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, lambda client: client.create_queue("q"))
         yield world
 
@@ -67,7 +67,7 @@ def test_reused_offsets_are_copied_again(later):
     """The same seed gives the same cluster and queue ids, as after restoring the nodes' directories."""
     repository = new_repository()
     for pause, numbers in (0, range(3)), (5, range(10, 10 + later)):
-        with World("n1") as world:
+        with ServerCluster("n1") as world:
             run(world, lambda client: client.create_queue("q"))
             world.run(pause)
             send(world, numbers)
@@ -90,7 +90,7 @@ def test_messages_that_are_needed_again_are_copied_again(node):
 def test_a_store_belongs_to_one_cluster(node):
     repository = new_repository()
     back_up(node, repository)
-    with World("n1", seed=2) as other, pytest.raises(ClusterMismatch):
+    with ServerCluster("n1", seed=2) as other, pytest.raises(ClusterMismatch):
         back_up(other, repository)
 
 

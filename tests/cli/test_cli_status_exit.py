@@ -2,7 +2,7 @@
 
 import json
 
-from support.server_world import World
+from support.server_world import ServerCluster
 from typer.testing import CliRunner
 
 from raftq.cli.cluster import commands as cluster
@@ -15,7 +15,7 @@ def test_the_exit_status_follows_the_majority(monkeypatch):
         monkeypatch.setattr(cluster, "with_client", lambda *_: found)
         return CliRunner().invoke(cluster.app, ["status", *options], catch_exceptions=False)
 
-    with World(groups=1, start=False) as world:
+    with ServerCluster(groups=1, start=False) as world:
         world.start("n1")
         assert status().exit_code == 1
         world.start("n2", "n3")

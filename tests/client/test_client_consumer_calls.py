@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from fake_server import K, run
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.client.consuming import prefetch, settle
 from raftq.errors import AccessDenied, RaftqError, SessionExpired, StaleReceipt, Timeout
@@ -159,5 +159,5 @@ def test_a_lease_call_lists_the_handles_that_a_failed_group_has_left(monkeypatch
         await client.ack_leases("q", [handles[position] for position in raised.value.failed])
         assert (await client.describe_queue("q")).in_flight == 0
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from fake_server import K, run
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq import AsyncClient
 from raftq.errors import QueueNotFound, SessionExpired, StaleReceipt, TransactionAborted
@@ -298,7 +298,7 @@ def test_an_election_loses_nothing(fault):
             assert not message.is_lost
             await client.ack(message)
 
-    with World("n1", "n2", "n3") as world:
+    with ServerCluster("n1", "n2", "n3") as world:
         world.carry_out(scenario)
 
 
@@ -330,7 +330,7 @@ def test_a_waiting_receive_follows_a_changed_timeout(timeout):
             await other.send("q", b"x")
         assert await seconds_until_lost(*await receiving) == timeout
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.carry_out(scenario)
 
 
@@ -384,7 +384,7 @@ def test_a_waiting_consumer_reports_the_loss_of_its_deleted_queue_at_once():
                 await anext(consumer)
             assert await seconds_until_lost(message) == 0
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.carry_out(scenario)
 
 

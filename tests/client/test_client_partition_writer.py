@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from support.server_world import CLIENT_PORT, NAMES, World
+from support.server_world import CLIENT_PORT, NAMES, ServerCluster
 
 from raftq.client.partitions import Columns, PartitionClient
 
@@ -29,7 +29,7 @@ def test_a_writer_resumes_exactly_while_leaders_crash(seed):
         return [int(message.body) async for message in client.reader("q", follow=False)]
 
     written = []
-    with World(groups=1, seed=seed) as world:
+    with ServerCluster(groups=1, seed=seed) as world:
         url = "raftq://" + ",".join(f"{name}:{CLIENT_PORT}" for name in NAMES)
         client = PartitionClient(url, outside=world.client_environment)
         task = world.client_process.spawn(scenario(client))
@@ -52,7 +52,7 @@ def test_a_writer_keeps_batches_in_flight_for_longer_than_its_timeout():
         await writer.flush()
         return (await client.describe_queue("q")).ready
 
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         world.connect().create("q")
         world.run(2)
         url = "raftq://" + ",".join(f"{name}:{CLIENT_PORT}" for name in NAMES)

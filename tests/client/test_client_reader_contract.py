@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 from support.secured_world import SecuredWorld
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.requests import QueueReads
@@ -404,7 +404,7 @@ def test_readers_find_what_a_stalled_leader_has_committed_and_not_yet_written(wr
         assert log.pending
         assert found == [[b"old"] * written_before + [b"new"], [b"new"]]
 
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         leader = world.leader(1)
         world.carry_out(scenario)
 

@@ -1,7 +1,7 @@
 """A simulated cluster in which some replicas split batches and others do not, with a released client."""
 
 import compat_split as split
-from support.server_world import CLIENT_PORT, SECOND, World
+from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 from support.standby_world import Site
 
 from raftq.host import identity
@@ -17,7 +17,7 @@ TUNING = Tuning(
 )
 
 
-class Cluster(World):
+class Cluster(ServerCluster):
     """Nodes on which `use` runs the release's client. `site` adds a cluster of one node."""
 
     def __init__(self, released, *names, groups):

@@ -15,7 +15,7 @@ import pyarrow.parquet as pq
 from compat_processes import run_script
 from support.archive_workload import write_store
 from support.archive_world import archive
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.archive.writer import IntervalSizes
 from raftq.sim.backups.store import MemoryStore
@@ -36,7 +36,7 @@ def analyzed(tree_of, tmp_path_factory):
             await client.ack(await client.receive("jobs"))
 
     store = MemoryStore()
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(handle_late, seconds=600)
         archive(world, store, sizes=IntervalSizes(interval_entries=9))
     root = tmp_path_factory.mktemp("analyzed")

@@ -10,7 +10,7 @@ import compat_running as pipeline
 import pytest
 from compat_processes import FIRST, SECOND, THIRD, load_client
 from support.server_moves import groups_of
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.errors import RaftqError
 from raftq.partition_copy import PartitionCopy
@@ -88,5 +88,8 @@ def test_every_message_arrives_once_and_no_receipt_is_stale(
                 worker.cancel()
         assert first > 0
 
-    with World(seed=seed, groups=2) as world, patch.object(PartitionCopy, "finish", finish_slowly):
+    with (
+        ServerCluster(seed=seed, groups=2) as world,
+        patch.object(PartitionCopy, "finish", finish_slowly),
+    ):
         world.carry_out(scenario)

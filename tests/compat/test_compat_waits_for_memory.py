@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from compat_processes import load_client
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +59,7 @@ def test_acks_pass_the_receives_that_wait(released, through, receives):
             assert sorted(each.offset for each in messages) == list(range(100, 100 + receives))
             assert {each.delivery_count for each in messages} == {1}
 
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         leader = world.leader(world.connect().create("q")["partitions"][0]["group"])
         follower = next(name for name in world.names if name != leader)
         finish(world, scenario(leader if through == "leader" else follower))
@@ -81,7 +81,7 @@ def test_a_lease_that_it_has_given_up_hides_nothing(released, groups):
                 counts += [each.message.delivery_count for each in leased]
             assert counts == [1] * 20
 
-    with World(groups=groups) as world:
+    with ServerCluster(groups=groups) as world:
         queue = world.connect().create("q", partitions=2)
         assert len({each["group"] for each in queue["partitions"]}) == groups
         finish(world, scenario())
@@ -101,6 +101,6 @@ def test_a_lease_keeps_its_place_in_line_for_seconds(released):
                     assert sum(pool.waiting for pool in pools) == 1
             assert await leasing
 
-    with World(groups=2) as world:
+    with ServerCluster(groups=2) as world:
         world.connect().create("q", partitions=2)
         finish(world, scenario())

@@ -38,7 +38,7 @@ SHORT_LOGS = Tuning(sizes=Sizes(segment_bytes_first=64 * 1024))
 until = partial(waiting.until_async, seconds=50)
 
 
-class World:
+class SimulatedFederation:
     """The cluster `home`, and the single-node `clusters`, which are among a, b and c."""
 
     def __init__(self, loop, seed, homes, clusters, config, skew):
@@ -101,7 +101,10 @@ def simulate(scenario, *, seed=1, homes=1, members="abc", outsiders="", skew=Non
     """
     config.setdefault("tuning", SHORT_LOGS)
     with SimLoop(seed=seed) as loop:
-        world, results = World(loop, seed, homes, members + outsiders, config, skew or {}), []
+        world, results = (
+            SimulatedFederation(loop, seed, homes, members + outsiders, config, skew or {}),
+            [],
+        )
 
         async def main():
             try:

@@ -69,7 +69,7 @@ def declare_shop(jobs):
     )
 
 
-class World:
+class TenantSite:
     def __init__(self, directory, stack):
         self.directory = directory
         self.stack = stack
@@ -304,7 +304,7 @@ def test_one_application_reaches_nothing_of_another(seed, tmp_path, caplog, monk
     caplog.set_level(logging.INFO)
     generator = random.Random(seed)
     with ExitStack() as stack:
-        world = World(tmp_path, stack)
+        world = TenantSite(tmp_path, stack)
         bank_jobs = open_bank(world)
         before = view_of_bank(world, bank_jobs)
         assert SECRET in str(before)

@@ -87,7 +87,7 @@ class Node:
         return PeerHello(VERSIONS, (), disk.cluster, disk.name, disk.incarnation, disk.boot)
 
 
-class World:
+class BootstrapCluster:
     """The nodes, what is on its way between them, and the hand that crashes one."""
 
     def __init__(self, *names, seed=None, members=None):

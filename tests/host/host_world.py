@@ -163,7 +163,7 @@ class HostNode:
         self.host.stop()
 
 
-class World:
+class HostCluster:
     """The cluster. Use as a context manager."""
 
     def __init__(self, *names, groups=1, seed=1, members=None, tuning=DEFAULT_TUNING):

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from bootstrap_world import World, members_named
+from bootstrap_world import BootstrapCluster, members_named
 
 from raftq.errors import ProtocolError
 from raftq.wire import cbor
@@ -21,14 +21,14 @@ def heal(world):
 
 
 def saves_of_a_whole_bootstrap():
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     world.start_all()
     world.settle()
     return world.saves
 
 
 def test_three_nodes_with_one_list_become_one_cluster():
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     world.start_all()
     world.settle()
     world.assert_begun()
@@ -37,14 +37,14 @@ def test_three_nodes_with_one_list_become_one_cluster():
 
 
 def test_a_single_node_is_active_at_once():
-    world = World("n1")
+    world = BootstrapCluster("n1")
     world.start_all()
     world.assert_begun()
     assert world.nodes["n1"].activations == 1
 
 
 def test_two_of_three_wait_for_the_third():
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     world.start("n1")
     world.start("n2")
     world.settle()
@@ -58,7 +58,7 @@ def test_two_of_three_wait_for_the_third():
 @pytest.mark.parametrize("save", range(1, saves_of_a_whole_bootstrap() + 1))
 @pytest.mark.parametrize("seed", range(8))
 def test_a_crash_around_any_save_is_harmless(side, save, seed):
-    world = World(*NAMES, seed=seed)
+    world = BootstrapCluster(*NAMES, seed=seed)
     world.crash_at = (save, side)
     world.start_all()
     world.settle()
@@ -71,7 +71,7 @@ def test_a_crash_around_any_save_is_harmless(side, save, seed):
 def test_a_crash_after_any_message_is_harmless(victim):
     step = 0
     while True:
-        world = World(*NAMES, seed=step)
+        world = BootstrapCluster(*NAMES, seed=step)
         world.start_all()
         if not all(world.step() for _ in range(step)):
             break
@@ -85,7 +85,7 @@ def test_a_crash_after_any_message_is_harmless(victim):
 
 @pytest.mark.parametrize("seed", range(60))
 def test_many_crashes_and_cut_links_still_end_in_one_cluster(seed):
-    world = World(*NAMES, seed=seed)
+    world = BootstrapCluster(*NAMES, seed=seed)
     world.start_all()
     choose = world.random
     for _ in range(12):
@@ -111,7 +111,7 @@ def test_many_crashes_and_cut_links_still_end_in_one_cluster(seed):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_node_wiped_before_activation_is_prepared_anew(seed):
-    world = World(*NAMES, seed=seed)
+    world = BootstrapCluster(*NAMES, seed=seed)
     world.start_all()
     # Cut at the second save: somebody is prepared, nobody is active.
     while world.saves < 2:
@@ -127,7 +127,7 @@ def test_a_node_wiped_before_activation_is_prepared_anew(seed):
 
 
 def test_the_coordinator_that_prepared_only_itself_goes_on_after_a_crash():
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     world.crash_at = (1, "after")
     world.start_all()
     world.settle()
@@ -138,7 +138,7 @@ def test_the_coordinator_that_prepared_only_itself_goes_on_after_a_crash():
 
 
 def test_a_member_that_died_before_its_prepare_is_waited_for():
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     world.start_all()
     while world.saves < 2:
         assert world.step()
@@ -151,7 +151,7 @@ def test_a_member_that_died_before_its_prepare_is_waited_for():
 
 
 def test_a_prepared_member_activates_when_any_active_one_says_so():
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     world.start_all()
     while world.nodes["n2"].disk.state != "active":
         assert world.step()
@@ -167,7 +167,7 @@ def test_a_prepared_member_activates_when_any_active_one_says_so():
 
 @pytest.mark.parametrize("victim", NAMES)
 def test_a_node_wiped_after_activation_never_votes_again(victim):
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     world.start_all()
     world.settle()
     cluster = world.nodes[victim].disk.cluster
@@ -180,7 +180,7 @@ def test_a_node_wiped_after_activation_never_votes_again(victim):
 
 
 def test_a_wiped_coordinator_cannot_begin_a_second_cluster_with_the_merely_prepared():
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     world.start_all()
     # n2 is active, n3 only prepared, when n1 loses its disk.
     while world.nodes["n2"].disk.state != "active":
@@ -194,7 +194,7 @@ def test_a_wiped_coordinator_cannot_begin_a_second_cluster_with_the_merely_prepa
 
 
 def test_another_list_of_members_is_named_and_nothing_begins():
-    world = World(*NAMES, members={"n3": members_named("n1", "n2", "n3", "n4")})
+    world = BootstrapCluster(*NAMES, members={"n3": members_named("n1", "n2", "n3", "n4")})
     world.start_all()
     world.settle()
     assert world.states() == ["empty"] * 3
@@ -211,7 +211,7 @@ def test_another_list_of_members_is_named_and_nothing_begins():
 
 
 def test_a_node_outside_the_list_is_refused_by_name():
-    world = World(
+    world = BootstrapCluster(
         *NAMES, members={"n1": members_named("n1", "n3"), "n3": members_named("n1", "n3")}
     )
     world.start_all()
@@ -223,7 +223,7 @@ def test_a_node_outside_the_list_is_refused_by_name():
 
 def test_a_new_directory_beside_an_active_cluster_is_told_why_it_waits():
     """The coordinator's own disk was replaced; an active member is still willing to talk."""
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     world.start_all()
     world.settle()
     world.wipe("n1")
@@ -238,7 +238,7 @@ def test_a_new_directory_beside_an_active_cluster_is_told_why_it_waits():
 
 def test_a_failed_save_is_not_reported_as_done():
     """What is not durable must not be told: the coordinator would activate on it."""
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     world.start_all()
     node = world.nodes["n2"]
     reports = []
@@ -269,7 +269,7 @@ def replaced(world, victim, *, replica=9):
 
 @pytest.mark.parametrize("victim", NAMES)
 def test_a_wiped_node_that_has_a_place_is_adopted(victim):
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     world.start_all()
     world.settle()
     founders = world.nodes[victim].disk.first_members()
@@ -289,7 +289,7 @@ def test_a_wiped_node_that_has_a_place_is_adopted(victim):
 
 @pytest.mark.parametrize("moment", ["before", "after"])
 def test_a_crash_while_being_adopted_is_harmless(moment):
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     world.start_all()
     world.settle()
     world.wipe("n3")
@@ -303,7 +303,7 @@ def test_a_crash_while_being_adopted_is_harmless(moment):
 
 
 def test_an_adoption_that_is_meant_for_another_directory_is_ignored():
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     world.start_all()
     world.settle()
     world.wipe("n3")
@@ -325,7 +325,7 @@ def test_an_adoption_that_is_meant_for_another_directory_is_ignored():
 
 
 def test_an_adoption_without_a_place_is_refused():
-    world = World(*NAMES)
+    world = BootstrapCluster(*NAMES)
     fresh = world.nodes["n3"]
     fresh.start()
     fields = {

@@ -1,7 +1,7 @@
 """Which delays count as recurring, and when a slow disk moves leadership."""
 
 import pytest
-from host_world import NAMES, SECOND, World
+from host_world import NAMES, SECOND, HostCluster
 
 from raftq.env.pauses import OwnPauses, Pauses
 from raftq.host.delays.samples import DelaySamples
@@ -45,7 +45,7 @@ def test_the_latest_sample_is_expected_until_a_fast_one_follows():
 
 @pytest.mark.parametrize(("pause", "is_slow"), [(0.09, False), (0.25, True)])
 def test_the_skipped_heartbeats_of_an_idle_group_count_as_no_pause(pause, is_slow):
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         leader = world.led()
         world.run(2)
@@ -101,7 +101,7 @@ def starve(world, name, *, until):
 
 
 def test_a_starved_follower_blames_nobody_and_votes_at_once():
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         leader = world.led()
         world.run(1)
@@ -127,7 +127,7 @@ def write_for(world, seconds):
 
 
 def test_a_leader_stays_if_all_disks_are_slow_and_says_so():
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         leader = world.led()
         world.run(1)
@@ -143,7 +143,7 @@ def test_a_leader_stays_if_all_disks_are_slow_and_says_so():
 
 
 def test_a_leader_whose_disk_alone_is_slow_transfers_once():
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         leader = world.led()
         world.run(1)
@@ -158,7 +158,7 @@ def test_a_leader_whose_disk_alone_is_slow_transfers_once():
 
 
 def test_one_slow_voter_costs_an_election_time_but_no_further_term():
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         leader = world.led()
         world.run(1)
@@ -171,7 +171,7 @@ def test_one_slow_voter_costs_an_election_time_but_no_further_term():
 
 @pytest.mark.parametrize("loses_power", [False, True])
 def test_a_silence_is_a_pause_only_if_the_same_process_returns(loses_power):
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         leader = world.led()
         world.run(1)
@@ -188,7 +188,7 @@ def test_a_silence_is_a_pause_only_if_the_same_process_returns(loses_power):
 
 
 def test_an_election_deadline_shrinks_with_the_timeout():
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         leader = world.led()
         world.run(1)

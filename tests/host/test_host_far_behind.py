@@ -1,7 +1,7 @@
 """Replicas that missed what the others remember only as a snapshot, on simulated machines."""
 
 import pytest
-from host_world import World
+from host_world import HostCluster
 
 from raftq.host import catch_up
 from raftq.host.snapshots import transfers
@@ -17,7 +17,7 @@ BODY = bytes(range(200)) * 5
 @pytest.fixture
 def world(monkeypatch):
     monkeypatch.setattr(transfers, "SNAPSHOT_CHUNK_BYTES", CHUNK)
-    with World(tuning=Tuning(snapshot_entries=EVERY)) as made:
+    with HostCluster(tuning=Tuning(snapshot_entries=EVERY)) as made:
         made.start()
         yield made
 
@@ -92,7 +92,7 @@ def test_all_take_snapshots_at_the_same_indexes(world):
 
 def test_bytes_applied_make_the_same_snapshots_too():
     tuning = Tuning(snapshot_entries=1 << 40, snapshot_bytes=20 * len(BODY))
-    with World(tuning=tuning) as world:
+    with HostCluster(tuning=tuning) as world:
         world.start()
         leader = world.led()
         write(world, leader, 70)

@@ -4,7 +4,7 @@ import errno
 from collections import Counter
 
 import pytest
-from host_world import LATER, NAMES, REFUSE, SECOND, World
+from host_world import LATER, NAMES, REFUSE, SECOND, HostCluster
 
 from raftq.errors import Busy, InvalidArgument, StorageFull
 from raftq.host import SYNCED, TAKEN, Redirect
@@ -15,7 +15,7 @@ from raftq.limits import MIB
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         yield world
 
@@ -184,7 +184,7 @@ def test_a_hand_over_by_one_that_does_not_lead_any_more_is_nothing(world):
 
 
 def test_the_next_entry_waits_for_the_outstanding_sync():
-    with World("n1") as world:
+    with HostCluster("n1") as world:
         world.start()
         world.led()
         disk = world.machines["n1"].disk
@@ -199,7 +199,7 @@ def test_the_next_entry_waits_for_the_outstanding_sync():
 
 
 def test_a_stalled_disk_does_not_hold_the_entry_longer_than_the_hold():
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         leader = world.led()
         world.run(0.2)
@@ -214,7 +214,7 @@ def test_a_stalled_disk_does_not_hold_the_entry_longer_than_the_hold():
 
 
 def test_the_largest_message_is_taken_beside_small_proposals_and_gets_none_refused():
-    with World("n1") as world:
+    with HostCluster("n1") as world:
         world.start()
         world.led()
         bodies = [b"before", bytes(16 * MIB), b"after"]
@@ -224,7 +224,7 @@ def test_the_largest_message_is_taken_beside_small_proposals_and_gets_none_refus
 
 
 def test_more_than_may_wait_is_refused_as_busy():
-    with World("n1") as world:
+    with HostCluster("n1") as world:
         world.start()
         world.led()
         world.machines["n1"].disk.stall(2 * SECOND)
@@ -271,7 +271,7 @@ def test_a_failed_sync_stops_the_node_once(world):
 
 
 def test_a_failed_disk_with_many_groups_stops_the_node_once():
-    with World(groups=5) as world:
+    with HostCluster(groups=5) as world:
         world.start()
         leader = world.led()
         world.run(0.2)
@@ -315,7 +315,7 @@ def test_a_deadline_becomes_a_tick_in_the_log(world):
 
 
 def test_a_machine_that_raises_stops_its_replica_and_no_other():
-    with World(groups=2) as world:
+    with HostCluster(groups=2) as world:
         world.start()
         world.led()
         world.run(0.2)
@@ -342,7 +342,7 @@ def test_a_machine_that_raises_stops_its_replica_and_no_other():
 
 
 def test_a_snapshot_is_taken_and_restored_on_restart():
-    with World(tuning=Tuning(snapshot_entries=20, checkpoint_entries=5)) as world:
+    with HostCluster(tuning=Tuning(snapshot_entries=20, checkpoint_entries=5)) as world:
         world.start()
         leader = world.led()
         for number in range(50):
@@ -366,7 +366,7 @@ def test_a_snapshot_is_taken_and_restored_on_restart():
 
 
 def test_after_a_snapshot_that_failed_the_next_is_taken():
-    with World("n1", tuning=Tuning(snapshot_entries=20)) as world:
+    with HostCluster("n1", tuning=Tuning(snapshot_entries=20)) as world:
         world.start()
         group = world.group(world.led())
         disk = world.machines["n1"].disk
@@ -398,7 +398,7 @@ def _raise_later():
 
 @pytest.mark.parametrize("buggy", [_raise_at_once, _raise_later])
 def test_a_machine_that_cannot_tell_its_state_goes_on_and_is_asked_again(buggy):
-    with World("n1", tuning=Tuning(snapshot_entries=20)) as world:
+    with HostCluster("n1", tuning=Tuning(snapshot_entries=20)) as world:
         world.start()
         group = world.group(world.led())
         reported = []
@@ -420,7 +420,7 @@ def test_a_machine_that_cannot_tell_its_state_goes_on_and_is_asked_again(buggy):
 
 
 def test_a_machine_that_differs_is_found_by_its_digest():
-    with World(tuning=Tuning(checkpoint_entries=5)) as world:
+    with HostCluster(tuning=Tuning(checkpoint_entries=5)) as world:
         world.start()
         leader = world.led()
         victim = next(name for name in NAMES if name != leader)

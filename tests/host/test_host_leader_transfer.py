@@ -1,7 +1,7 @@
 """To whom a leader hands over, and the wishes it has by itself."""
 
 import pytest
-from host_world import NAMES, World
+from host_world import NAMES, HostCluster
 
 from raftq.host.leader.transfer import FULL_RETRY_MICROS, choose_transferee
 from raftq.limits import DISK_RESERVE_BYTES, MIB
@@ -9,7 +9,7 @@ from raftq.limits import DISK_RESERVE_BYTES, MIB
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         yield world
 

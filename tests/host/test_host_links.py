@@ -4,7 +4,7 @@ import asyncio
 import itertools
 
 import pytest
-from host_world import NAMES, PORT, QUIET, SECOND, World
+from host_world import NAMES, PORT, QUIET, SECOND, HostCluster
 
 from raftq.errors import ClusterMismatch, ConnectionFailed, UnsupportedVersion
 from raftq.host.transport import connection as connection_module
@@ -49,7 +49,7 @@ class Stranger(asyncio.BufferedProtocol):
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         world.led()
         yield world
@@ -193,7 +193,7 @@ def test_heartbeats_of_many_groups_leave_as_one_frame(monkeypatch):
         return rows
 
     monkeypatch.setattr(connection_module.raft_messages, "decode_heartbeats", counted)
-    with World(groups=30) as world:
+    with HostCluster(groups=30) as world:
         world.start()
         world.led()
         world.run(2)
@@ -240,7 +240,7 @@ def test_a_peer_that_does_not_read_is_cut_off(world, monkeypatch):
 
 def test_frames_cut_anywhere_still_greet():
     for seed in range(5):
-        with World(seed=seed) as world:
+        with HostCluster(seed=seed) as world:
             world.fabric.set_latency(QUIET._replace(micros_max=3_000))
             world.start()
             assert world.led() in NAMES

@@ -1,7 +1,7 @@
 """Log time that does not go as time does is noticed."""
 
 import pytest
-from host_world import SECOND, World
+from host_world import SECOND, HostCluster
 
 from raftq.host import alarms
 from raftq.host.alarms import LOG_TIME_QUIET_MICROS, LogTimeAlarm
@@ -64,7 +64,7 @@ def test_what_stays_wrong_is_counted_each_time_and_said_now_and_then(said):
 
 
 def test_the_wall_of_a_leader_that_is_set_forward_is_noticed(said):
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         leader = world.led()
         alarm = world.group(leader).leadership.log_time_alarm

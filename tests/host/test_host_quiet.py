@@ -3,7 +3,7 @@
 from collections import Counter
 
 import pytest
-from host_world import NAMES, World
+from host_world import NAMES, HostCluster
 
 from raftq import levels
 from raftq.host.group import Group
@@ -60,7 +60,7 @@ def whole_frames(monkeypatch):
 
 @pytest.fixture
 def world():
-    with World(groups=GROUPS) as made:
+    with HostCluster(groups=GROUPS) as made:
         made.start()
         settle(made)
         yield made
@@ -79,7 +79,7 @@ def test_a_quiet_group_keeps_its_leader_with_one_round_a_second(world, monkeypat
 def test_no_beat_is_sent_below_its_level(monkeypatch):
     monkeypatch.setattr(levels, "QUIET_GROUPS", levels.Rule(99, "quiet groups"))
     beats = calls(monkeypatch, Link, "beat", lambda *_: "beats")
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         world.run(4)
         assert world.group(world.led()).raft.is_idle
@@ -218,7 +218,7 @@ def test_a_malformed_beat_closes_the_link_and_the_groups_recover(world):
 
 @pytest.mark.parametrize(("heartbeat", "election"), [(17, 100), (100, 300), (500, 3_000)])
 def test_groups_stay_quiet_with_other_timeouts(heartbeat, election):
-    with World(tuning=Tuning(timing=Timing(heartbeat * 1_000, election * 1_000))) as world:
+    with HostCluster(tuning=Tuning(timing=Timing(heartbeat * 1_000, election * 1_000))) as world:
         world.start()
         settle(world)
         for _ in range(30):
@@ -227,7 +227,7 @@ def test_groups_stay_quiet_with_other_timeouts(heartbeat, election):
 
 
 def test_groups_go_quiet_on_slow_links_too():
-    with World() as world:
+    with HostCluster() as world:
         world.fabric.set_latency(Latency(90_000, 110_000, spike_one_in=1_000_000_000))
         world.start()
         leader = settle(world)

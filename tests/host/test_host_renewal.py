@@ -4,7 +4,7 @@ import struct
 
 import cbor2
 import pytest
-from host_world import World
+from host_world import HostCluster
 from xxhash import xxh3_64
 
 from raftq.raft import membership as memberships
@@ -14,7 +14,7 @@ from raftq.raft.messages import Append, SnapshotChunk
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         leader = world.led()
         world.propose(leader, b"first")

@@ -4,7 +4,7 @@ import struct
 
 import host_world
 import pytest
-from host_world import Toy, World
+from host_world import HostCluster, Toy
 
 from raftq.errors import Corrupted
 from raftq.host import Member, catch_up
@@ -22,7 +22,7 @@ COMMANDS = 330
 
 @pytest.fixture
 def world():
-    with World() as made:
+    with HostCluster() as made:
         made.start()
         write(made, COMMANDS)
         made.run(0.3)
@@ -451,7 +451,7 @@ def test_what_the_others_have_released_is_passed_by_with_a_snapshot(monkeypatch,
     Both peers have a snapshot at the last entry, and nobody writes another entry.
     """
     monkeypatch.setattr(host_world, "Toy", Forgetful)
-    with World() as world:
+    with HostCluster() as world:
         world.start()
         write(world, 40)
         leader = world.led()

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 from jobs_simulated_worker import dispatcher_of
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 from support.waiting import until_async
 
 from raftq.client.blocking.message import BlockingMessage
@@ -100,7 +100,7 @@ class Scenario:
 def simulated(seed, monkeypatch):
     choose = random.Random(seed)
     monkeypatch.setattr("secrets.token_hex", lambda size: choose.randbytes(size).hex())
-    with World(seed=seed, groups=2) as world:
+    with ServerCluster(seed=seed, groups=2) as world:
         yield world, Scenario(world, seed)
 
 

@@ -6,7 +6,7 @@ from collections import defaultdict
 from contextlib import suppress
 
 import pytest
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.calls.finding import JobFinder
 from raftq.calls.ids import JobId
@@ -86,7 +86,7 @@ class Service:
 
 @pytest.fixture
 def service():
-    with World(seed=1, groups=2) as world:
+    with ServerCluster(seed=1, groups=2) as world:
         yield Service(world)
 
 

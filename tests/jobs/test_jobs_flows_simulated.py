@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import pytest
 from jobs_simulated_worker import dispatcher_of
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 from support.waiting import until_async
 
 from raftq.calls.finding import JobFinder
@@ -214,7 +214,7 @@ class Scenario:
 def simulated(seed, monkeypatch, **queue_options):
     choose = random.Random(seed)
     monkeypatch.setattr("secrets.token_hex", lambda size: choose.randbytes(size).hex())
-    with World(seed=seed, groups=2) as world:
+    with ServerCluster(seed=seed, groups=2) as world:
         scenario = Scenario(world, seed, **queue_options)
         yield world, scenario
         assert not scenario.violations

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from itertools import count
 
 import pytest
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.calls.flows.advice import advise_on_flows
 from raftq.calls.flows.journal import FlowJournal
@@ -145,7 +145,7 @@ class Site:
 
 @contextmanager
 def simulated(**flow_options):
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         yield Site(world, **flow_options)
 
 

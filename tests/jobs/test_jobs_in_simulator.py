@@ -4,7 +4,7 @@ import asyncio
 import threading
 
 import pytest
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.jobs import Jobs, current
 from raftq.sim.environment.hardware import Hardware
@@ -41,7 +41,7 @@ class Application:
 
 def simulate(seed):
     events = []
-    with World(seed=seed, groups=2) as world:
+    with ServerCluster(seed=seed, groups=2) as world:
         machine = Hardware(world.loop, world.fabric, "worker", seed=seed)
 
         async def work(*, is_new):

@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.errors import Timeout
 from raftq.jobs import Jobs
@@ -18,7 +18,7 @@ RESULTS = "raftq-results"
 
 @pytest.fixture
 def world():
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         yield world
         assert world.failures == []
 

@@ -7,7 +7,7 @@ from uuid import UUID
 
 import pytest
 from support.secured_world import SecuredWorld
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.calls import census
 from raftq.calls.format import Call, encode
@@ -28,7 +28,7 @@ from raftq.queue.administration import details
 
 @pytest.fixture
 def world():
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         yield world
 
 

@@ -3,7 +3,7 @@
 from itertools import permutations
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.client.results import MessageStatus
 from raftq.jobs import JobFailed, Jobs
@@ -27,7 +27,7 @@ def test_a_written_result_survives_the_loss_of_its_leader():
         world.kill(leader)
         assert await results.read("job") == [b"result"]
 
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         world.carry_out(scenario)
 
 

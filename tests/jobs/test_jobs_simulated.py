@@ -12,7 +12,7 @@ from functools import partial
 
 import pytest
 from msgspec.structs import replace
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.calls.format import encode
 from raftq.client.blocking.message import BlockingMessage
@@ -179,7 +179,7 @@ def seeded_call_ids(monkeypatch):
 
 
 def simulate(seed):
-    with World(seed=seed, groups=3) as world:
+    with ServerCluster(seed=seed, groups=3) as world:
         scenario = Scenario(world, seed)
         client = world.client_process.call(
             lambda: BaseClient(

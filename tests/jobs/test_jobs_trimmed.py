@@ -1,7 +1,7 @@
 """Jobs whose messages their log has dropped."""
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.calls.format import Call, encode
 from raftq.calls.scan import JobScan
@@ -28,7 +28,7 @@ def test_a_dead_job_is_found_after_its_message_was_removed(removal):
             with pytest.raises(JobNotFound):
                 await cluster_jobs.find(other)
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario)
 
 
@@ -45,5 +45,5 @@ def test_successes_end_where_the_log_does_and_omit_deleted_keys():
         assert [job.call.args for job in found.jobs] == [[4], [2]]
         assert (found.since, found.next_ends) == (found.jobs[-1].enqueued_at, None)
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario)

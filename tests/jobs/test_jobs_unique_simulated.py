@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import pytest
 from msgspec.structs import replace
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq import AsyncClient
 from raftq.calls.format import decode
@@ -107,7 +107,7 @@ class Scenario:
 
 
 def simulate(seed):
-    with World(seed=seed, groups=2) as world:
+    with ServerCluster(seed=seed, groups=2) as world:
         scenario = Scenario(world, seed)
         choose, senders = scenario.choose, ["s1", "s2", "s3"]
         for name in senders:

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.errors import Timeout
 from raftq.jobs import Jobs, cluster
@@ -40,7 +40,7 @@ def test_jobs_that_end_together_read_their_results_in_turn(monkeypatch):
         assert {ending.status.state for ending in await waiting} == {"acked"}
         assert max(counts) == 4
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.carry_out(scenario)
 
 
@@ -56,5 +56,5 @@ def test_a_timeout_says_what_the_job_waits_for(seconds):
         with pytest.raises(Timeout, match="the cluster is unavailable"):
             await job.wait(seconds)
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.carry_out(scenario)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from server_prometheus import NEEDS_PROMETHEUS, prometheus_server
-from support.server_world import NAMES, World
+from support.server_world import NAMES, ServerCluster
 
 from raftq.embedded.metrics import metrics_page
 from raftq.embedded.security_metrics import SecurityCollector
@@ -65,7 +65,7 @@ def record_scrapes():
             await asyncio.sleep(1)
             await scrape(at)
 
-    with World() as world:
+    with ServerCluster() as world:
         pages = {
             name: metrics_page(node, SecurityCollector(node, AdminPort({}), None))
             for name, node in world.nodes.items()

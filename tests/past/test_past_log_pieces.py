@@ -11,7 +11,7 @@ import pytest
 from support.node_files import whats, written
 from support.replacing import ask as ask_to_replace
 from support.replacing import wait_until_changed, wiped
-from support.server_world import SECOND, World
+from support.server_world import SECOND, ServerCluster
 from support.small_segments import COUNT, SMALL, come_and_go, consume, publish
 
 from raftq.errors import InvalidArgument, MomentOutOfRange, OffsetOutOfRange
@@ -30,7 +30,7 @@ HOUR = 3_600 * SECOND
 
 @pytest.fixture
 def world():
-    with World(groups=1, tuning=SMALL) as made:
+    with ServerCluster(groups=1, tuning=SMALL) as made:
         made.leader(1)
         yield made
 
@@ -195,7 +195,7 @@ def led_by_a_replacement(world, group):
 
 @pytest.mark.parametrize("retention", [3_600, 0])
 def test_the_past_of_a_replaced_node_begins_where_its_log_is_whole(retention, tmp_path, caplog):
-    with World(tuning=SMALL) as world:
+    with ServerCluster(tuning=SMALL) as world:
         wire = world.connect()
         wire.create("kept", partitions=3)
         queue = wire.create("jobs", audit_retention=retention)
@@ -234,7 +234,7 @@ def test_the_past_of_a_replaced_node_begins_where_its_log_is_whole(retention, tm
 
 
 def test_damage_is_told_also_while_history_is_fetched(caplog):
-    with World(tuning=SMALL) as world:
+    with ServerCluster(tuning=SMALL) as world:
         wire = world.connect()
         queue = wire.create("jobs")
         group = queue["partitions"][0]["group"]
@@ -327,7 +327,7 @@ def test_moments_that_are_not_there_are_refused_with_the_range_that_is(world):
 
 
 def test_an_index_is_of_one_group():
-    with World(groups=2) as world:
+    with ServerCluster(groups=2) as world:
         wire = world.connect()
         queue = wire.create("jobs", partitions=2)
         publish(wire, queue, range(2))

@@ -29,7 +29,7 @@ from support.move_faults import (
 )
 from support.server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
 from support.server_offline import audited, exported, life, rows, save
-from support.server_world import SHORT_LOGS, World
+from support.server_world import SHORT_LOGS, ServerCluster
 from typer.testing import CliRunner
 
 from raftq.cli.main import app
@@ -71,7 +71,7 @@ def record(root, scenario, tuning=SHORT_LOGS, *, retried=None):
         else:
             write(writer, data, published)
 
-    with World("n1", groups=3, tuning=tuning) as world:
+    with ServerCluster("n1", groups=3, tuning=tuning) as world:
         with patch.object(LedgerWriter, "record", losing):
             world.carry_out(partial(scenario, world=world), ledger=root / "ledger")
         for writer, data in lost:

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from support.leased_logs import TUNING, source_of
 from support.server_moves import call
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.errors import InvalidArgument, MomentOutOfRange
 from raftq.host.tuning import read_tuning
@@ -35,7 +35,7 @@ def test_history_reaches_as_far_as_the_cap_allows(cap, is_whole):
         assert row[2] == is_whole, "the older reminder must not hide the gap"
 
     sizes = replace(TUNING.sizes, audit_bytes=read_tuning(None, None, None, cap).sizes.audit_bytes)
-    with World("n1", groups=1, tuning=replace(TUNING, sizes=sizes)) as world:
+    with ServerCluster("n1", groups=1, tuning=replace(TUNING, sizes=sizes)) as world:
         world.carry_out(scenario)
 
 

@@ -16,7 +16,7 @@ def load(connections=0, **changes):
     return {facts.LOAD: list(values)}
 
 
-class World:
+class PresenceCluster:
     """`frames` counts what each node has sent; `meddle` may change, drop (None) or add messages."""
 
     def __init__(self, *names, seed=1, delay=STEP):

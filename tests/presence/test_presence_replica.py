@@ -9,7 +9,7 @@ from random import Random
 import pysyncobj
 import pysyncobj.syncobj
 import pytest
-from presence_world import NAMES, SECOND, World, load
+from presence_world import NAMES, SECOND, PresenceCluster, load
 
 from raftq.presence import facts
 from raftq.presence.library import LOG_ENTRIES
@@ -24,7 +24,7 @@ MEND_SECONDS = 45
 
 @pytest.fixture
 def world():
-    world = World()
+    world = PresenceCluster()
     for number, name in enumerate(NAMES):
         world.boards[name].set_facts(load(number))
     world.run(BEGIN_SECONDS)
@@ -47,7 +47,7 @@ def test_three_boards_converge(world):
 
 
 def test_one_node_alone_has_a_board():
-    world = World("n1")
+    world = PresenceCluster("n1")
     world.boards["n1"].set_facts(load(3))
     world.run(BEGIN_SECONDS)
     assert world.shown("n1", "n1") == load(3)
@@ -123,7 +123,7 @@ def test_all_begin_anew(world):
 
 
 def test_loss_costs_time_only():
-    world = World(delay=300_000)
+    world = PresenceCluster(delay=300_000)
     choose = Random(5)
     world.meddle = lambda sender, to, body: body if choose.random() < 0.7 else None
     for number, name in enumerate(NAMES):
@@ -267,7 +267,7 @@ def test_no_thread_and_no_wall_clock(world, monkeypatch):
 
 def test_a_seed_is_a_run():
     def frames(seed):
-        world = World(seed=seed)
+        world = PresenceCluster(seed=seed)
         for name in NAMES:
             world.boards[name].set_facts(load(1))
         world.run(20)

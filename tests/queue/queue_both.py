@@ -18,7 +18,7 @@ from queue_model import (
     states_in,
     states_of,
 )
-from queue_world import DEFAULT, QUEUE, SECOND, Client, World, offsets
+from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, offsets
 
 from raftq.batch import encode
 from raftq.errors import (
@@ -39,7 +39,7 @@ class Both:
     """The machine and the model: each method does one command in both and compares the replies."""
 
     def __init__(self):
-        self.world = World(
+        self.world = CheckedQueue(
             delivery_limit=LIMIT,
             visibility_timeout=10,
             max_messages=MAX_MESSAGES,

@@ -1,6 +1,15 @@
 """A group whose backlogs exceed every bound on the work of a command; see docs/reference/bounds.md."""
 
-from queue_world import DEFAULT, QUEUE, SECOND, Client, World, check_invariants, copy_of, offsets
+from queue_world import (
+    DEFAULT,
+    QUEUE,
+    SECOND,
+    CheckedQueue,
+    Client,
+    check_invariants,
+    copy_of,
+    offsets,
+)
 
 from raftq.errors import Busy, RaftqError
 from raftq.limits import FEATURE_LEVEL
@@ -67,7 +76,7 @@ def shrink_bounds(monkeypatch):
         monkeypatch.setattr(module, name, value)
 
 
-class DeepWorld(World):
+class DeepWorld(CheckedQueue):
     """While it is small, every command is checked, and repeated by a replica that is often restored."""
 
     def __init__(self, kind="plain", *, level=FEATURE_LEVEL, **options):

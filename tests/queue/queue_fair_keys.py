@@ -1,12 +1,12 @@
 """A fair queue whose deliveries are written as the letters of their keys."""
 
-from queue_world import QUEUE, Client, World, offsets
+from queue_world import QUEUE, CheckedQueue, Client, offsets
 
 from raftq.limits import FEATURE_LEVEL
 from raftq.queue.commands.activate import encode_activate_level
 
 
-class Keyed(World):
+class Keyed(CheckedQueue):
     """Remembers each message's key, which is one letter; "-" is none."""
 
     def __init__(self, *, partitions=1, level=FEATURE_LEVEL, **options):

@@ -1,6 +1,6 @@
 """A queue with filtered subscriptions."""
 
-from queue_world import QUEUE, World
+from queue_world import QUEUE, CheckedQueue
 
 from raftq.filters import encode_filter
 from raftq.filters.revisions import with_filter
@@ -16,7 +16,7 @@ def subscribe(world, name, wanted, **options):
 
 def topic(filters, **options):
     """A world whose only subscriptions are those of `filters`, by name."""
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(encode_activate_level(7))
     world.configure(**options)
     for name, wanted in filters.items():

@@ -1,7 +1,7 @@
 """Partitions whose settled messages are folded behind a dead letter."""
 
 from queue_twins import MovingTwins
-from queue_world import SECOND, Client, World
+from queue_world import SECOND, CheckedQueue, Client
 
 from raftq.errors import InvalidArgument
 from raftq.queue.commands.activate import encode_activate_level
@@ -64,7 +64,7 @@ class FoldedTwins(MovingTwins):
 
 
 def behind_a_dead_letter(**options):
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(encode_activate_level(3))
     world.configure(**options)
     client = Client(world)

@@ -7,7 +7,7 @@ one state in which it must be. What is lawful is written down message by message
 
 from dataclasses import dataclass
 
-from queue_world import QUEUE, SECOND, Client, World, offsets
+from queue_world import QUEUE, SECOND, CheckedQueue, Client, offsets
 
 from raftq.batch import dedup_hash
 from raftq.errors import QueueFull, RaftqError
@@ -40,7 +40,9 @@ class Judge:
 
     def __init__(self, **options):
         self.options = options
-        self.world = World(delivery_limit=LIMIT, visibility_timeout=10, dedup_window=30, **options)
+        self.world = CheckedQueue(
+            delivery_limit=LIMIT, visibility_timeout=10, dedup_window=30, **options
+        )
         self.config = self.world.config
         self.clients = [Client(self.world) for _ in range(2)]
         self.messages = []

@@ -3,7 +3,7 @@
 from random import Random
 
 from queue_random import RandomRun
-from queue_world import QUEUE, SECOND, Client, World
+from queue_world import QUEUE, SECOND, CheckedQueue, Client
 
 from raftq.queue import commands
 from raftq.queue.commands import SESSIONLESS
@@ -16,7 +16,7 @@ KINDS = ({}, {"priorities": 3}, {"backoff": 3}, {"message_ttl": 60}, {"semantics
 class KeyedRun(RandomRun):
     """One partition. The seed chooses its options and the number of keys."""
 
-    def __init__(self, seed, level, kind=World):
+    def __init__(self, seed, level, kind=CheckedQueue):
         self.random, self.keys = Random(seed), (2, 7, 60)[seed % 3]
         self.world = kind(configure=False)
         if level > 1:
@@ -87,7 +87,7 @@ class KeyedRun(RandomRun):
         self.world.apply(encode_cancel(SESSIONLESS, **where))
 
 
-def keyed_log(seed, level, steps, kind=World):
+def keyed_log(seed, level, steps, kind=CheckedQueue):
     run = KeyedRun(seed, level, kind)
     for _ in range(steps):
         run.step()

@@ -3,7 +3,7 @@
 import gc
 import sys
 
-from queue_world import DEFAULT, QUEUE, SECOND, Client, World
+from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client
 
 from raftq.machine import Meta
 from raftq.queue.commands.activate import encode_activate_level
@@ -12,7 +12,7 @@ from raftq.queue.commands.sweep import CLOSE, START, Sweep, encode_sweep
 HOUR = 3_600 * SECOND
 
 
-class Unchecked(World):
+class Unchecked(CheckedQueue):
     """For large states, whose invariants take too long to check after every command."""
 
     def apply(self, header, body=b"", *, position=0):
@@ -23,7 +23,7 @@ class Unchecked(World):
         return reply
 
 
-def failed_world(messages=40, *, kind=World, options=None, **nack):
+def failed_world(messages=40, *, kind=CheckedQueue, options=None, **nack):
     """Every second message is nacked, and the others are acknowledged."""
     world = kind(**options or {})
     world.apply(encode_activate_level(3))

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from random import Random
 
-from queue_world import QUEUE, SECOND, Client, World, replay
+from queue_world import QUEUE, SECOND, CheckedQueue, Client, replay
 
 from raftq.batch import encode
 from raftq.queue import commands
@@ -35,7 +35,7 @@ class RandomRun:
 
     def __init__(self, seed):
         self.random = Random(seed)
-        self.world = World(
+        self.world = CheckedQueue(
             partitions=PARTITIONS, delivery_limit=2, visibility_timeout=20, max_messages=200,
             dedup_window=50, **KINDS[seed % len(KINDS)],
         )  # fmt: skip

@@ -106,7 +106,7 @@ class Client:
         return self.world.apply(commands.encode_release(self.session, attachment, goodbye=goodbye))
 
 
-class World:
+class CheckedQueue:
     """One group. Every command is an entry of its own, applied at once."""
 
     def __init__(self, *, partitions=1, configure=True, **options):

@@ -6,7 +6,7 @@ from itertools import product
 from pathlib import Path
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.bench.brokers.rabbitmq import NewRabbitMQ
 from raftq.filters import Matcher, encode_filter
@@ -83,7 +83,7 @@ def delivered(bindings, keys):
             for message in messages:
                 yield message.headers["type"]
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.carry_out(send_and_receive)
     return found
 

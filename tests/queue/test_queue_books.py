@@ -4,7 +4,7 @@ from itertools import groupby
 
 import pytest
 from queue_random import KINDS, PARTITIONS, RandomRun, random_log
-from queue_world import QUEUE, SECOND, Client, World
+from queue_world import QUEUE, SECOND, CheckedQueue, Client
 from support.books import apply_commands, audited
 
 from raftq.accounting.balance import Balance
@@ -35,7 +35,7 @@ def audit(world, every=WHOLE, hidden=0):
 
 
 def world_with(**options):
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(encode_activate_level(FEATURE_LEVEL))
     world.configure(**options)
     return world

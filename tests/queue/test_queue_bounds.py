@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 from queue_large import Unchecked, most_calls_in_a_step
-from queue_world import DEFAULT, QUEUE, SECOND, Client, World, copy_of, offsets, replay
+from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, copy_of, offsets, replay
 
 from raftq.batch import encode
 from raftq.endings import DEAD_LETTER_REASONS
@@ -18,7 +18,7 @@ from raftq.queue.consuming import eviction
 
 def test_an_empty_message_behind_one_that_is_too_long_waits_for_the_next_receive():
     """The urgent one takes more than was asked for; then a message without a byte is next."""
-    world = World(priorities=2)
+    world = CheckedQueue(priorities=2)
     client = Client(world)
     world.publish(bodies=[b""])
     world.publish(bodies=[b"x" * 1_000], priorities=[1])
@@ -27,7 +27,7 @@ def test_an_empty_message_behind_one_that_is_too_long_waits_for_the_next_receive
 
 
 def test_a_subscription_ends_at_the_same_moment_on_a_restored_replica():
-    world = World()
+    world = CheckedQueue()
     world.operate(encode_subscribe, subscription="s", expires_us=100 * SECOND)
     client = Client(world)
     world.publish(5)
@@ -47,7 +47,7 @@ def test_a_subscription_ends_at_the_same_moment_on_a_restored_replica():
 
 
 def test_the_last_subscription_ends_once_there_is_another():
-    world = World()
+    world = CheckedQueue()
     world.operate(encode_subscribe, subscription="s", expires_us=100 * SECOND)
     world.operate(encode_unsubscribe, subscription=DEFAULT)
     world.tick(101)
@@ -60,7 +60,7 @@ def test_the_last_subscription_ends_once_there_is_another():
 
 
 def test_a_receive_on_its_way_may_take_more_bytes_than_it_asked_for():
-    world = World(max_bytes=1_000, overflow="drop_oldest", max_message_bytes=900)
+    world = CheckedQueue(max_bytes=1_000, overflow="drop_oldest", max_message_bytes=900)
     client = Client(world)
     world.publish(bodies=[b"x" * 800])
     taker = commands.DeliverRequest(*client.by(), QUEUE, DEFAULT, 1, max_bytes=1)
@@ -84,7 +84,7 @@ def test_one_dead_letter_does_not_keep_the_lifetimes_of_all_behind_it():
 
 def lowered_limit(level, subscriptions, **options):
     """The messages after each command, from the first send over a lowered limit on; and the world."""
-    world = World(max_messages=100, **options)
+    world = CheckedQueue(max_messages=100, **options)
     world.apply(encode_activate_level(level))
     for name in subscriptions:
         world.subscribe(name)
@@ -152,7 +152,7 @@ def test_admission_does_not_search_all_of_a_lowered_limits_excess(monkeypatch):
 
 
 def test_a_window_of_times_can_only_become_longer():
-    world = World(ordering="timestamp", reorder_window=5)
+    world = CheckedQueue(ordering="timestamp", reorder_window=5)
     assert world.config.updated({"reorder_window": 6}).reorder_window_us == 6 * SECOND
     for shorter in (4, None):
         with pytest.raises(InvalidArgument, match="only become longer"):

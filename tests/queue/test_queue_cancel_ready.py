@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from queue_world import QUEUE, SECOND, Client, World, copy_of, offsets
+from queue_world import QUEUE, SECOND, CheckedQueue, Client, copy_of, offsets
 
 from raftq import levels
 from raftq.errors import UnsupportedVersion
@@ -28,7 +28,7 @@ OPTIONS = [
 
 
 def world_with(**options):
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(encode_activate_level(levels.READY_CANCELS.level))
     world.configure(**options)
     return world
@@ -59,7 +59,7 @@ def waiting_everywhere(world):
 
 
 def test_it_is_refused_below_its_level():
-    world = World()
+    world = CheckedQueue()
     world.apply(encode_activate_level(5))
     world.publish(1)
     header = encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[0], ready=True)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from queue_world import NOON, Client, World
+from queue_world import NOON, CheckedQueue, Client
 
 import raftq.queue
 from raftq import levels
@@ -290,7 +290,7 @@ def test_another_version_is_refused(name):
 
 
 def busy_world():
-    world = World()
+    world = CheckedQueue()
     client = Client(world)
     world.publish(20, producer=5)
     client.ack(client.take(5), (1, 3))
@@ -435,7 +435,7 @@ def test_a_configuration_of_another_shape_is_refused():
 
 
 def test_apply_answers_bytes_that_are_no_command_with_a_refusal():
-    world = World()
+    world = CheckedQueue()
     meta = Meta(99, 1, NOON, 0)
     for header in (b"", b"\x00", b"\x01", b"\x01" * 32, b"\xff\x01", HEADERS["ack"][:30]):
         reply = world.machine.apply(meta, header, b"").reply

@@ -1,7 +1,7 @@
 """Conditions are checked against the publishes in flight."""
 
 import pytest
-from queue_world import NOON, QUEUE, Client, World
+from queue_world import NOON, QUEUE, CheckedQueue, Client
 
 from raftq.batch import dedup_hash, encode, encode_stamp, key_hash, read_header
 from raftq.batch.conditions import NONE, AppendCondition, decode_conditions, encode_conditions
@@ -15,7 +15,7 @@ STAMP = encode_stamp(QUEUE, 0, 0, 1)
 
 @pytest.mark.parametrize("ids", [None, [dedup_hash(b"id")]])
 def test_a_send_in_flight_affects_only_its_own_key(ids):
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(encode_activate_level(5))
     world.configure(retain="log", index_keys=True, dedup_window=60)
     client = Client(world)

@@ -1,7 +1,7 @@
 """Options are refused when unknown, out of range or not there yet, and never silently ignored."""
 
 import pytest
-from queue_world import QUEUE, World
+from queue_world import QUEUE, CheckedQueue
 
 from raftq.errors import InvalidArgument, InvalidQueueName
 from raftq.queue.commands.core import encode_configure
@@ -164,7 +164,7 @@ def test_a_queue_keeps_its_order_for_ever():
     for change in ({"ordering": "arrival"}, {"priorities": 2}):
         with pytest.raises(InvalidArgument, match="cannot be changed"):
             config.updated(change)
-    world = World(ordering="key")
+    world = CheckedQueue(ordering="key")
     other = encode_configure(QUEUE, 0, 99, QueueConfig.from_user({}))
     assert isinstance(world.apply(other), InvalidArgument)
 

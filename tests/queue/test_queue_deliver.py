@@ -3,7 +3,7 @@
 from itertools import pairwise
 
 import pytest
-from queue_world import DEFAULT, NOON, QUEUE, SECOND, Client, World, offsets
+from queue_world import DEFAULT, NOON, QUEUE, SECOND, CheckedQueue, Client, offsets
 
 from raftq.batch import encode, encode_stamp
 from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, QueueNotEmpty, QueueNotFound
@@ -22,7 +22,7 @@ def ranges(deliveries):
 
 
 def test_messages_come_in_their_order_and_only_once():
-    world = World()
+    world = CheckedQueue()
     world.publish(5)
     one, two = Client(world), Client(world)
     first = one.take(3)
@@ -33,7 +33,7 @@ def test_messages_come_in_their_order_and_only_once():
 
 
 def test_takers_are_served_in_their_order_and_one_that_gets_nothing_has_no_delivery():
-    world = World()
+    world = CheckedQueue()
     world.publish(3)
     clients = [Client(world) for _ in range(3)]
     takers = [commands.DeliverRequest(*client.by(), QUEUE, DEFAULT, 2) for client in clients]
@@ -47,7 +47,7 @@ def test_takers_are_served_in_their_order_and_one_that_gets_nothing_has_no_deliv
 
 
 def test_what_was_handed_out_before_comes_before_new_lower_offsets_first():
-    world = World()
+    world = CheckedQueue()
     world.publish(10)
     client = Client(world)
     delivery = client.take(6)
@@ -57,7 +57,7 @@ def test_what_was_handed_out_before_comes_before_new_lower_offsets_first():
 
 
 def test_neighbours_with_the_same_past_are_one_range_again():
-    world = World()
+    world = CheckedQueue()
     world.publish(4)
     client = Client(world)
     delivery = client.take()
@@ -68,7 +68,7 @@ def test_neighbours_with_the_same_past_are_one_range_again():
 
 
 def test_a_receive_is_bounded_by_bytes_but_lets_one_message_pass():
-    world = World()
+    world = CheckedQueue()
     world.publish(4, size=100)
     client = Client(world)
     assert client.take(max_bytes=250).ranges == (Range(0, 2, 1),)
@@ -77,7 +77,7 @@ def test_a_receive_is_bounded_by_bytes_but_lets_one_message_pass():
 
 
 def test_the_bound_in_bytes_holds_over_partitions_and_over_what_comes_back():
-    world = World(partitions=2)
+    world = CheckedQueue(partitions=2)
     world.publish(2, size=100)
     world.publish(2, size=100, partition=1)
     client = Client(world)
@@ -90,7 +90,7 @@ def test_the_bound_in_bytes_holds_over_partitions_and_over_what_comes_back():
 
 
 def test_partitions_have_fair_turns():
-    world = World(partitions=3)
+    world = CheckedQueue(partitions=3)
     for partition in range(3):
         world.publish(4, partition=partition)
     client = Client(world)
@@ -100,7 +100,7 @@ def test_partitions_have_fair_turns():
 
 
 def test_a_taker_may_accept_only_some_partitions():
-    world = World(partitions=3)
+    world = CheckedQueue(partitions=3)
     for partition in range(3):
         world.publish(2, partition=partition)
     client = Client(world)
@@ -109,7 +109,7 @@ def test_a_taker_may_accept_only_some_partitions():
 
 
 def test_visibility_is_the_calls_or_the_queues():
-    world = World(visibility_timeout=7.5)
+    world = CheckedQueue(visibility_timeout=7.5)
     world.publish(2)
     client = Client(world)
     assert client.take(1).deadline == NOON + 7_500_000
@@ -117,14 +117,14 @@ def test_visibility_is_the_calls_or_the_queues():
 
 
 def test_a_receive_from_nothing_is_refused_with_a_reason():
-    world = World()
+    world = CheckedQueue()
     client = Client(world)
     assert isinstance(client.receive(queue=99), QueueNotFound)
     assert isinstance(client.receive(subscription="nobody"), InvalidArgument)
 
 
 def test_a_backlog_costs_the_same_whatever_its_length():
-    world = World()
+    world = CheckedQueue()
     for _ in range(50):
         world.publish(1_000)
     subscription = world.machine._state.partitions[QUEUE, 0].subscriptions[DEFAULT]
@@ -134,7 +134,7 @@ def test_a_backlog_costs_the_same_whatever_its_length():
 
 
 def test_what_is_settled_is_forgotten():
-    world = World()
+    world = CheckedQueue()
     client = Client(world)
     for _ in range(100):
         world.publish(3)
@@ -148,7 +148,7 @@ def test_what_is_settled_is_forgotten():
 
 
 def test_subscriptions_are_independent():
-    world = World()
+    world = CheckedQueue()
     world.subscribe("billing")
     world.publish(3)
     client = Client(world)
@@ -159,7 +159,7 @@ def test_subscriptions_are_independent():
 
 @pytest.mark.parametrize(("start", "expected"), [("earliest", 2), ("latest", 6), (4, 4), (6, 6)])
 def test_a_subscription_starts_where_it_is_told(start, expected):
-    world = World()
+    world = CheckedQueue()
     world.publish(6)
     client = Client(world)
     client.ack(client.take(2))
@@ -171,7 +171,7 @@ def test_a_subscription_starts_where_it_is_told(start, expected):
 
 @pytest.mark.parametrize("start", [1, 7])
 def test_a_subscription_cannot_start_where_nothing_is_held(start):
-    world = World()
+    world = CheckedQueue()
     world.publish(6)
     client = Client(world)
     client.ack(client.take(2))
@@ -179,7 +179,7 @@ def test_a_subscription_cannot_start_where_nothing_is_held(start):
 
 
 def test_a_message_is_needed_until_every_subscription_is_done_with_it():
-    world = World()
+    world = CheckedQueue()
     world.subscribe("billing")
     world.publish(5)
     client = Client(world)
@@ -197,7 +197,7 @@ def test_a_message_is_needed_until_every_subscription_is_done_with_it():
 
 
 def test_an_unsubscribed_consumer_holds_nothing_any_more():
-    world = World()
+    world = CheckedQueue()
     world.subscribe("billing")
     world.publish(5)
     client = Client(world)
@@ -212,7 +212,7 @@ def test_an_unsubscribed_consumer_holds_nothing_any_more():
 
 
 def test_the_last_subscription_stays():
-    world = World()
+    world = CheckedQueue()
     assert isinstance(world.operate(commands.encode_unsubscribe), InvalidArgument)
     world.subscribe("billing")
     world.operate(commands.encode_unsubscribe)
@@ -223,7 +223,7 @@ def test_the_last_subscription_stays():
 
 
 def test_configuring_is_idempotent_by_version():
-    world = World(delivery_limit=3)
+    world = CheckedQueue(delivery_limit=3)
     late = commands.encode_configure(QUEUE, 0, 1, QueueConfig(delivery_limit=9))
     newer = commands.encode_configure(QUEUE, 0, 5, QueueConfig(delivery_limit=7))
     assert world.apply(late) == Configured(1)
@@ -235,7 +235,7 @@ def test_configuring_is_idempotent_by_version():
 
 
 def test_a_partition_that_still_holds_something_is_dropped_only_by_force():
-    world = World()
+    world = CheckedQueue()
     world.publish(2)
     client = Client(world)
     delivery = client.take(1)
@@ -250,7 +250,7 @@ def test_a_partition_that_still_holds_something_is_dropped_only_by_force():
 
 
 def test_a_dropped_partition_stays_closed():
-    world = World()
+    world = CheckedQueue()
     world.publish(2)
     client = Client(world)
     delivery = client.take()
@@ -267,7 +267,7 @@ def test_a_dropped_partition_stays_closed():
 
 
 def test_a_sealed_partition_is_empty_and_takes_nothing_until_it_is_opened_again():
-    world = World()
+    world = CheckedQueue()
     world.publish(1)
     client = Client(world)
     seal = commands.encode_configure(QUEUE, 0, 2, QueueConfig(), sealed=True)
@@ -286,7 +286,7 @@ def test_a_sealed_partition_is_empty_and_takes_nothing_until_it_is_opened_again(
 
 
 def test_purging_discards_what_is_ready_or_delayed_and_nothing_else():
-    world = World()
+    world = CheckedQueue()
     world.publish(10)
     client = Client(world)
     delivery = client.take(6)
@@ -304,7 +304,7 @@ def test_purging_discards_what_is_ready_or_delayed_and_nothing_else():
 
 
 def test_questions_about_what_is_not_there():
-    machine = World().machine
+    machine = CheckedQueue().machine
     assert machine.describe(9, 0) is None
     assert not machine.has_ready(9, DEFAULT)
     assert machine.dead_letters(9, 0, DEFAULT) == []
@@ -313,7 +313,7 @@ def test_questions_about_what_is_not_there():
 
 
 def test_has_ready_sees_any_partition():
-    world = World(partitions=3)
+    world = CheckedQueue(partitions=3)
     assert not world.machine.has_ready(QUEUE, DEFAULT)
     world.publish(1, partition=2)
     assert world.machine.has_ready(QUEUE, DEFAULT)

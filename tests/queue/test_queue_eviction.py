@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from queue_world import NOON, QUEUE, Client, World, all_bytes, copy_of, replay
+from queue_world import NOON, QUEUE, CheckedQueue, Client, all_bytes, copy_of, replay
 
 from raftq.batch import encode
 from raftq.errors import Busy, SessionExpired
@@ -37,7 +37,7 @@ def opening(producer, opener):
 
 
 def test_activation_unblocks_a_table_that_filled_at_level_1():
-    world = World()
+    world = CheckedQueue()
     replies = [send(world, producer, times=NOON) for producer in range(1, 5)]
     assert isinstance(replies[-1], Busy)
     activated(world)
@@ -46,7 +46,7 @@ def test_activation_unblocks_a_table_that_filled_at_level_1():
 
 
 def test_commands_wait_behind_an_activation():
-    world = World()
+    world = CheckedQueue()
     body = encode([b"x"], queue=QUEUE, partition=0)
     assert isinstance(world.admission.admit(encode_activate_level(2), b"", 9, NOON), Admitted)
     assert world.admit(body, index=9) == Later(9)
@@ -55,7 +55,7 @@ def test_commands_wait_behind_an_activation():
 
 
 def test_departed_clients_displace_neither_active_nor_named_producers():
-    world = activated(World())
+    world = activated(CheckedQueue())
     epoch = world.apply(opening(1, opener=99)).epoch
     for sequence in range(20):
         assert isinstance(send(world, 2, sequence=sequence), Published)
@@ -67,7 +67,7 @@ def test_departed_clients_displace_neither_active_nor_named_producers():
 
 @pytest.mark.parametrize("time", [0, NOON, 2 * NOON])
 def test_the_retry_of_an_evicted_producer_is_refused_whatever_its_clock(time):
-    world = activated(World())
+    world = activated(CheckedQueue())
     for producer in range(1, 5):
         send(world, producer, times=time)
     world.now += UNNAMED_PRODUCER_EXPIRES_MICROS
@@ -80,7 +80,7 @@ def test_the_retry_of_an_evicted_producer_is_refused_whatever_its_clock(time):
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(3))
 def test_no_retry_is_stored_twice_and_restored_replicas_evict_alike(seed):
-    choose, world = random.Random(seed), activated(World(partitions=2))
+    choose, world = random.Random(seed), activated(CheckedQueue(partitions=2))
     stored, follower = [], copy_of(world.machine)
     for step in range(1, 200):
         world.log.clear()
@@ -102,7 +102,7 @@ def test_no_retry_is_stored_twice_and_restored_replicas_evict_alike(seed):
 
 
 def test_abandoned_sessions_make_room_and_those_with_deliveries_stay():
-    world = activated(World())
+    world = activated(CheckedQueue())
     world.publish(5)
     holder, idle = Client(world), Client(world)
     delivery = holder.take(1)
@@ -119,7 +119,7 @@ def test_abandoned_sessions_make_room_and_those_with_deliveries_stay():
 
 
 def test_a_session_is_refused_only_when_all_others_hold_deliveries():
-    world = activated(World())
+    world = activated(CheckedQueue())
     world.publish(5)
     for _ in range(3):
         Client(world).take(1)

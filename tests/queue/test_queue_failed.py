@@ -14,7 +14,7 @@ from queue_large import (
     sweep,
 )
 from queue_random import KINDS, PARTITIONS, RandomRun
-from queue_world import DEFAULT, QUEUE, SECOND, Client, World, copy_of, replay
+from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, copy_of, replay
 
 from raftq.errors import Busy, InvalidArgument, QueueFull, UnsupportedVersion
 from raftq.machine import Meta
@@ -56,7 +56,7 @@ def reject_all(world):
 @pytest.mark.usefixtures("small_steps")
 class TestSweeps:
     def test_need_level_3(self):
-        assert isinstance(sweep(World(), PURGE), UnsupportedVersion)
+        assert isinstance(sweep(CheckedQueue(), PURGE), UnsupportedVersion)
 
     def test_a_purge_leaves_later_messages(self):
         world = failed_world(delay_us=HOUR)
@@ -257,7 +257,7 @@ def test_a_sweep_ends_like_the_single_command(seed):
 
 @pytest.mark.usefixtures("small_steps")
 def test_overdue_retries_wake_together_and_none_early():
-    world, draw = World(visibility_timeout=600), Random(1)
+    world, draw = CheckedQueue(visibility_timeout=600), Random(1)
     world.apply(encode_activate_level(3))
     world.publish(30)
     client, delays = Client(world), draw.sample(range(1, 31), 30)
@@ -352,7 +352,7 @@ def test_overflow_skips_retries_that_another_subscription_has_ready(other_fails,
 
 @pytest.mark.parametrize("ordering", ["arrival", "key"])
 def test_a_message_that_arrives_expired_needs_no_tick(ordering):
-    world = World(ordering=ordering)
+    world = CheckedQueue(ordering=ordering)
     world.apply(encode_activate_level(3))
     world.publish(3, keys=[b"k"] * 3, expire=[world.now - 1, world.now + HOUR, world.now - 1])
     assert [part[:2] for part in Client(world).take().ranges] == [(1, 2)]
@@ -378,7 +378,7 @@ def test_retries_wake_together_below_level_3(monkeypatch):
 
 
 def test_an_ack_splits_a_span_in_one_pass(monkeypatch):
-    world = World()
+    world = CheckedQueue()
     world.publish(100)
     client = Client(world)
     delivery, cuts, cut = client.take(100), [], settle.cut

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 from queue_fair_keys import Keyed
-from queue_world import QUEUE, SECOND, World, copy_of, offsets
+from queue_world import QUEUE, SECOND, CheckedQueue, copy_of, offsets
 
 from raftq.errors import InvalidArgument, UnsupportedVersion
 from raftq.queue import commands
@@ -219,7 +219,7 @@ def test_a_subscription_expires_only_once_a_rate_no_longer_holds_it_back():
 
 @pytest.mark.parametrize("options", [{"fair": True}, {"paused": True}, {"delivery_rate": 1}])
 def test_they_need_feature_level_3(options):
-    assert isinstance(World().update(**options), UnsupportedVersion)
+    assert isinstance(CheckedQueue().update(**options), UnsupportedVersion)
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 from queue_filtered import by_type, partition_of, send, standings, subscribe, topic
-from queue_world import QUEUE, Client, World, all_bytes, copy_of, offsets
+from queue_world import QUEUE, CheckedQueue, Client, all_bytes, copy_of, offsets
 
 from raftq.batch import EncodedHeaders, encode, encode_stamp
 from raftq.errors import Busy, InvalidArgument, ProtocolError, UnsupportedVersion
@@ -82,7 +82,7 @@ def test_the_filters_of_a_queue_have_limits(prefix, fitting):
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_new_partition_gets_its_filters_from_level_7(restarts):
-    world = World()
+    world = CheckedQueue()
     world.apply(encode_activate_level(6))
     specs = [SubscriptionSpec("all"), SubscriptionSpec("a", 0, encode_filter({"type": "a"}))]
     header = encode_add_partition(QUEUE, 1, 1, world.config.updated({"partitions": 2}), specs)

@@ -7,7 +7,7 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from queue_world import QUEUE, SECOND, Client, World
+from queue_world import QUEUE, SECOND, CheckedQueue, Client
 
 from raftq.batch import encode
 from raftq.queue.commands.activate import encode_activate_level
@@ -53,7 +53,7 @@ def test_a_guess_does_not_drop_a_live_message_between_folded_ones(
     read_record, page_ranges, monkeypatch
 ):
     monkeypatch.setattr("raftq.queue.administration.unsettled._PAGE_RANGES", page_ranges)
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(encode_activate_level(3))
     world.configure(dedup_window=WINDOW_SECONDS)
     client = Client(world)

@@ -5,7 +5,16 @@ import queue_world
 from queue_folded import CHURNED, behind_a_dead_letter, churn
 from queue_groups import Group, Transfer
 from queue_random import KINDS, PARTITIONS, RandomRun
-from queue_world import QUEUE, SECOND, Client, World, all_bytes, check_invariants, copy_of, offsets
+from queue_world import (
+    QUEUE,
+    SECOND,
+    CheckedQueue,
+    Client,
+    all_bytes,
+    check_invariants,
+    copy_of,
+    offsets,
+)
 
 from raftq import levels
 from raftq.batch import encode
@@ -218,7 +227,7 @@ def test_duplicates_stay_on_record_within_the_audit_retention():
 
 
 def test_an_idle_partition_drops_its_expired_dedup_ids(monkeypatch):
-    world = World(dedup_window=100)
+    world = CheckedQueue(dedup_window=100)
     ids = [b"%16d" % at for at in range(200)]
     world.publish(200, dedup_hashes=ids)
     assert not stay_idle(world, 300), "so few are not worth a feature level"
@@ -231,7 +240,7 @@ def test_an_idle_partition_drops_its_expired_dedup_ids(monkeypatch):
 
 
 def test_producer_epochs_wrap_and_still_fence():
-    world = World()
+    world = CheckedQueue()
     (partition,) = world.machine.partitions_of(QUEUE)
     partition.epoch = EPOCH_MAX - 1
     assert (
@@ -250,7 +259,7 @@ def test_producer_epochs_wrap_and_still_fence():
 @pytest.mark.usefixtures("unchecked")
 def test_deleted_queues_and_subscriptions_leave_nothing(monkeypatch):
     monkeypatch.setattr(cleanup, "ROWS_MAX", 64)
-    world = World(partitions=2)
+    world = CheckedQueue(partitions=2)
     client, state = Client(world), world.machine._state
     world.publish()
     for queue in range(2, 400, 2):

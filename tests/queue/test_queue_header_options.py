@@ -4,7 +4,7 @@ from collections import Counter
 from random import Random
 
 import pytest
-from queue_world import DEFAULT, QUEUE, SECOND, Client, World, all_bytes, items_of, replay
+from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, all_bytes, items_of, replay
 
 from raftq.batch import encode
 from raftq.machine import Admitted, Meta, one_by_one
@@ -105,7 +105,7 @@ def test_runs_leave_the_same_snapshots_as_single_publishes(options, seed, monkey
 
     monkeypatch.setattr(header_options, "apply_together", counted)
     draw = Random(seed)
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(encode_activate_level())
     world.configure(**options)
     traffic = Traffic(world, draw)

@@ -1,7 +1,7 @@
 """Holds keep stored messages and nothing else; a partition records what its copies must know."""
 
 import pytest
-from queue_world import QUEUE, SECOND, Client, World, copy_of, items_of
+from queue_world import QUEUE, SECOND, CheckedQueue, Client, copy_of, items_of
 
 from raftq.errors import InvalidArgument, UnsupportedVersion
 from raftq.queue import commands
@@ -11,7 +11,7 @@ from raftq.queue.commands.holds import SetHold, encode_set_hold
 
 
 def at_level(level=3, **options):
-    world = World(**options)
+    world = CheckedQueue(**options)
     world.apply(encode_activate_level(level))
     return world
 

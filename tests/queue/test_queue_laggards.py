@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 from queue_random import KINDS, RandomRun
-from queue_world import Client, World, all_bytes, copy_of, replay
+from queue_world import CheckedQueue, Client, all_bytes, copy_of, replay
 
 from raftq.machine import Meta
 from raftq.queue import commands
@@ -17,7 +17,7 @@ from raftq.queue.state import backlog
 EVERY_SUBSCRIPTION_IS_FEW = 10**9
 
 
-class UncheckedWorld(World):
+class UncheckedWorld(CheckedQueue):
     """Without the checks after each command, which visit every subscription themselves."""
 
     def apply(self, header, body=b"", *, position=0):
@@ -55,7 +55,7 @@ def assert_replay_is_equal(log, monkeypatch):
 @pytest.mark.soak_cases("0", "3", "6")
 @pytest.mark.parametrize("seed", range(len(KINDS)))
 def test_every_kind_of_command_leads_to_the_same_state(seed, monkeypatch):
-    monkeypatch.setattr("queue_random.World", UncheckedWorld)
+    monkeypatch.setattr("queue_random.CheckedQueue", UncheckedWorld)
     run = RandomRun(seed)
     for _ in range(300):
         run.step()
@@ -161,7 +161,7 @@ def test_a_message_costs_about_the_same_with_ten_times_the_subscriptions(situati
 
 @pytest.mark.parametrize("options", [{"ordering": "key"}, {"max_in_flight": 1}])
 def test_an_ack_wakes_the_consumers_of_its_own_subscription_only(options):
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(encode_activate_level())
     world.configure(**options)
     world.subscribe("billing")

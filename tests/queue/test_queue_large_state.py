@@ -7,7 +7,7 @@ from random import Random
 import pytest
 from queue_large import most_calls_in_a_step
 from queue_random import KINDS, RandomRun
-from queue_world import NOON, QUEUE, SECOND, Client, World, all_bytes, copy_of, replay
+from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, all_bytes, copy_of, replay
 
 from raftq.errors import Corrupted
 from raftq.machine import Meta, finish
@@ -116,7 +116,7 @@ def test_a_range_set_keeps_its_count_and_its_captures_while_it_changes(monkeypat
 
 def large_machine(messages, level):
     """Every second message is finished. Each has a key, a size and a dedup id."""
-    world = World(ordering="key")
+    world = CheckedQueue(ordering="key")
     world.apply(encode_activate_level(level))
     state = world.machine._state
     partition = state.partitions[QUEUE, 0]
@@ -228,7 +228,7 @@ def test_a_stored_dedup_table_is_that_of_the_capture_and_keeps_its_seed(monkeypa
 def test_from_level_3_a_publish_thins_a_bounded_number_of_size_marks(level, thinned, monkeypatch):
     for module in ("structures.message_bytes", "producing.publish"):
         monkeypatch.setattr(f"raftq.queue.{module}.THINNED_MARKS", 10)
-    world = World(max_bytes=1 << 20, visibility_timeout=60)
+    world = CheckedQueue(max_bytes=1 << 20, visibility_timeout=60)
     world.apply(encode_activate_level(level))
     world.publish(bodies=[b"x" * (number % 2) for number in range(95)])
     client, sizes = Client(world), world.machine._state.partitions[QUEUE, 0].sizes

@@ -1,9 +1,9 @@
-"""Leases in the queue state machine. `World` checks its invariants after every command."""
+"""Leases in the queue state machine. `CheckedQueue` checks its invariants after every command."""
 
 import random
 
 import pytest
-from queue_world import DEFAULT, QUEUE, World, copy_of, replay
+from queue_world import DEFAULT, QUEUE, CheckedQueue, copy_of, replay
 
 from raftq.errors import ProtocolError, UnsupportedVersion
 from raftq.limits import SECOND
@@ -13,7 +13,7 @@ from raftq.queue.commands.leases import ACK, PURGE
 
 
 def world_with(count, **options):
-    world = World(**options)
+    world = CheckedQueue(**options)
     world.apply(encode_activate_level())
     world.publish(count)
     return world
@@ -39,7 +39,7 @@ def offsets(taken):
 
 
 def test_level_1_refuses_leases():
-    assert isinstance(World().apply(take_command()), UnsupportedVersion)
+    assert isinstance(CheckedQueue().apply(take_command()), UnsupportedVersion)
 
 
 def test_truncated_commands_are_refused():

@@ -1,6 +1,6 @@
 """Limits are exact, with proposals in flight, several subscriptions and messages of any length."""
 
-from queue_world import QUEUE, Client, World
+from queue_world import QUEUE, CheckedQueue, Client
 
 from raftq.batch import encode
 from raftq.errors import QueueFull
@@ -15,7 +15,7 @@ def batch(count):
 
 
 def test_max_messages_is_exact_with_proposals_in_flight():
-    world = World(max_messages=10)
+    world = CheckedQueue(max_messages=10)
     bodies = [batch(4), batch(4), batch(3), batch(2), batch(1)]
     verdicts = [world.admit(body, index=9) for body in bodies]
     assert [isinstance(v, Admitted) for v in verdicts] == [True, True, False, True, False]
@@ -28,13 +28,13 @@ def test_max_messages_is_exact_with_proposals_in_flight():
 
 
 def test_max_bytes_is_exact_with_proposals_in_flight():
-    world = World(max_bytes=100)
+    world = CheckedQueue(max_bytes=100)
     verdicts = [world.admit(batch(count), index=9) for count in (4, 4, 3, 2, 1)]
     assert [isinstance(v, Admitted) for v in verdicts] == [True, True, False, True, False]
 
 
 def test_a_message_counts_until_its_settling_is_applied():
-    world = World(max_messages=3)
+    world = CheckedQueue(max_messages=3)
     world.publish(3)
     client = Client(world)
     delivery = client.take(2)
@@ -45,7 +45,7 @@ def test_a_message_counts_until_its_settling_is_applied():
 
 
 def test_max_bytes_is_exact_for_messages_of_any_length():
-    world = World(max_bytes=100)
+    world = CheckedQueue(max_bytes=100)
     world.publish(bodies=[b"x" * 70, b"", b"x" * 29])
     assert isinstance(world.publish(size=2), QueueFull)
     assert world.publish(size=1).base_offset == 3
@@ -66,7 +66,7 @@ def test_limits_are_split_over_the_partitions_without_a_rest():
 
 
 def test_a_message_counts_until_every_subscription_is_done_with_it():
-    world = World(max_messages=4)
+    world = CheckedQueue(max_messages=4)
     world.subscribe("billing")
     world.publish(4)
     client = Client(world)
@@ -81,13 +81,13 @@ def test_a_message_counts_until_every_subscription_is_done_with_it():
 
 
 def test_a_duplicate_is_answered_although_the_queue_is_full():
-    world = World(max_messages=2)
+    world = CheckedQueue(max_messages=2)
     world.publish(2, producer=5)
     assert isinstance(world.publish(2, producer=5), DuplicateOf)
 
 
 def test_dead_letters_do_not_count_but_redriving_them_does():
-    world = World(max_messages=2)
+    world = CheckedQueue(max_messages=2)
     world.publish(2)
     client = Client(world)
     client.nack(client.take(), reject=True)

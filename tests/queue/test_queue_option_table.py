@@ -4,7 +4,7 @@ from dataclasses import fields
 from typing import get_type_hints
 
 import pytest
-from queue_world import QUEUE, World
+from queue_world import QUEUE, CheckedQueue
 
 from raftq.batch import CODECS
 from raftq.client.options import QueueOptions
@@ -114,7 +114,7 @@ def test_labels_and_unknown_names_need_no_level():
 # No queue group has ever checked the level of partition_size, and old entries must replay alike.
 @pytest.mark.parametrize("name", [each for each in GATED if each != "partition_size"])
 def test_a_queue_group_refuses_an_option_below_its_level(name):
-    world, level = World(configure=False), OPTIONS[name].needs.level
+    world, level = CheckedQueue(configure=False), OPTIONS[name].needs.level
     command = encode_configure(QUEUE, 0, 1, with_option(name))
     world.apply(encode_activate_level(level - 1))
     assert isinstance(world.apply(command), UnsupportedVersion)

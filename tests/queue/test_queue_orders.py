@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 from queue_judge import Judge
-from queue_world import DEFAULT, QUEUE, SECOND, Client, World, copy_of, offsets, replay
+from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, copy_of, offsets, replay
 
 from raftq.queue import commands
 from raftq.queue.commands import SESSIONLESS
@@ -137,7 +137,7 @@ def free_by_forgetting(world, client, delivery):
 )
 def test_who_waits_for_a_key_is_told_that_it_is_free(free, wait):
     """Whatever ends what stood before it, a message that can be taken is announced."""
-    world = World(ordering="key", retain="log")
+    world = CheckedQueue(ordering="key", retain="log")
     client = Client(world)
     world.publish(1, keys=[b"a"], ttl_us=5 * SECOND)
     world.publish(1, keys=[b"a"], due=[wait and world.now + wait * SECOND])
@@ -151,7 +151,7 @@ def test_who_waits_for_a_key_is_told_that_it_is_free(free, wait):
 
 def test_a_dead_letter_that_no_lane_had_seen_is_handed_out_once():
     """Nobody had asked for messages before they expired; then some of them live again."""
-    world = World(ordering="key", message_ttl=5)
+    world = CheckedQueue(ordering="key", message_ttl=5)
     world.publish(4, keys=[b"a", b"b", b"a", b"b"])
     world.tick(6)
     world.operate(commands.encode_redrive, ranges=[(1, 3)])
@@ -164,7 +164,7 @@ def test_a_dead_letter_that_no_lane_had_seen_is_handed_out_once():
 @pytest.mark.parametrize("ordering", ["arrival", "key"])
 def test_a_dead_letter_that_lives_again_before_its_time_waits_for_it(ordering):
     """It expired while it was scheduled."""
-    world = World(ordering=ordering)
+    world = CheckedQueue(ordering=ordering)
     client = Client(world)
     world.publish(2, keys=[b"a", b"a"], delay_us=10 * SECOND, ttl_us=5 * SECOND)
     assert client.receive() == []
@@ -180,7 +180,7 @@ def test_a_dead_letter_that_lives_again_before_its_time_waits_for_it(ordering):
 
 def test_what_goes_back_along_with_a_message_is_not_stale_in_the_same_command():
     """Who nacks a whole list of messages has done nothing wrong."""
-    world = World(ordering="key", delivery_limit=5)
+    world = CheckedQueue(ordering="key", delivery_limit=5)
     world.publish(4, keys=[b"a", b"b", b"a", b"b"])
     client = Client(world)
     delivery = client.take(4)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from queue_world import DEFAULT, NOON, QUEUE, SECOND, Client, World, offsets
+from queue_world import DEFAULT, NOON, QUEUE, SECOND, CheckedQueue, Client, offsets
 
 from raftq import levels
 from raftq.batch import dedup_hash, encode
@@ -89,10 +89,10 @@ def test_what_is_said_to_be_refused_is_refused(row):
     (this, is_send), (other, _) = options(row.this), options(row.other)
     if is_send:
         (name,) = this
-        assert isinstance(World(**other).publish(1, **SEND[name]), InvalidArgument)
+        assert isinstance(CheckedQueue(**other).publish(1, **SEND[name]), InvalidArgument)
     else:
         with pytest.raises(InvalidArgument):
-            World(**this, **other)
+            CheckedQueue(**this, **other)
 
 
 def samples():
@@ -134,7 +134,7 @@ def test_nothing_else_is_refused():
 
 @means("order by key", "priorities")
 def test_within_a_key_its_order_wins():
-    world = World(ordering="key", priorities=3)
+    world = CheckedQueue(ordering="key", priorities=3)
     world.publish(4, keys=[b"a", b"a", b"b", b"b"], priorities=[0, 2, 1, 0])
     client = Client(world)
     assert given(client, 1) == [2]
@@ -143,7 +143,7 @@ def test_within_a_key_its_order_wins():
 
 @means("order by key", "delays: of a send, a nack, `backoff`")
 def test_what_waits_makes_its_key_wait():
-    world = World(ordering="key", backoff=1)
+    world = CheckedQueue(ordering="key", backoff=1)
     client = Client(world)
     world.publish(4, keys=[b"a", b"a", b"b", b"c"], due=[later(world, 9), 0, 0, 0])
     world.publish(2, keys=[b"b", b"c"])
@@ -160,7 +160,7 @@ def test_what_waits_makes_its_key_wait():
 
 @means("order by key", "dead letters")
 def test_a_key_goes_on_without_its_dead_letters():
-    world = World(ordering="key", delivery_limit=1)
+    world = CheckedQueue(ordering="key", delivery_limit=1)
     client = Client(world)
     world.publish(3, keys=[b"a"] * 3)
     client.nack(client.take(1))
@@ -176,7 +176,7 @@ def test_a_key_goes_on_without_its_dead_letters():
 
 @means("order by time", "redelivery")
 def test_what_comes_back_keeps_its_time():
-    world = World(ordering="timestamp", reorder_window=1)
+    world = CheckedQueue(ordering="timestamp", reorder_window=1)
     client = Client(world)
     world.publish(4, times=[world.now + time for time in (2, 1, 4, 3)])
     world.tick(2)
@@ -192,7 +192,7 @@ def test_what_comes_back_keeps_its_time():
 @means("time to live", "delays, `reorder_window`")
 def test_a_life_begins_with_the_sending():
     for options in ({"delay": 5}, {"ordering": "timestamp", "reorder_window": 5}):
-        world = World(message_ttl=3, **options)
+        world = CheckedQueue(message_ttl=3, **options)
         world.publish(1, times=world.now)
         world.tick(9)
         assert world.dead()[0].reason == "expired"
@@ -200,7 +200,7 @@ def test_a_life_begins_with_the_sending():
 
 @means("time to live", "in flight")
 def test_who_has_an_old_message_may_settle_it():
-    world = World(message_ttl=3)
+    world = CheckedQueue(message_ttl=3)
     client = Client(world)
     world.publish(2)
     delivery = client.take()
@@ -212,7 +212,7 @@ def test_who_has_an_old_message_may_settle_it():
 
 @means("time to live", "redrive")
 def test_a_second_life_ends_only_if_the_first_had_not():
-    world = World(message_ttl=10)
+    world = CheckedQueue(message_ttl=10)
     client = Client(world)
     world.publish(1)
     client.nack(client.take(), reject=True)
@@ -229,14 +229,14 @@ def test_a_second_life_ends_only_if_the_first_had_not():
 
 @means("a delay", "`max_messages`, `max_bytes`")
 def test_what_waits_takes_room():
-    world = World(max_messages=1)
+    world = CheckedQueue(max_messages=1)
     world.publish(1, due=[later(world, 9)])
     assert isinstance(world.publish(1), QueueFull)
 
 
 @means("a delay", "a log's `retain_seconds`, `retain_bytes`")
 def test_a_log_may_forget_what_still_waits():
-    world = World(retain="log")
+    world = CheckedQueue(retain="log")
     world.publish(1, due=[later(world, 9)])
     world.publish(1)
     world.expire((0, 1))
@@ -246,7 +246,7 @@ def test_a_log_may_forget_what_still_waits():
 
 @means("`cancel`", "subscriptions")
 def test_what_is_cancelled_is_cancelled_for_all():
-    world = World()
+    world = CheckedQueue()
     world.subscribe("billing")
     world.publish(1, due=[later(world, 9)])
     world.apply(encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[0]))
@@ -255,7 +255,7 @@ def test_what_is_cancelled_is_cancelled_for_all():
 
 @means("`dedup_id`", "`cancel`, acks, dead letters")
 def test_an_id_is_known_whatever_became_of_its_message():
-    world = World(dedup_window=60)
+    world = CheckedQueue(dedup_window=60)
     client = Client(world)
     ids = [dedup_hash(name) for name in (b"cancelled", b"settled", b"dead")]
     world.publish(3, dedup_hashes=ids, due=[later(world, 9), 0, 0])
@@ -272,7 +272,7 @@ def test_an_id_is_known_whatever_became_of_its_message():
 
 @means("priorities", "redelivery")
 def test_what_comes_back_is_as_urgent_as_before():
-    world = World(priorities=2)
+    world = CheckedQueue(priorities=2)
     client = Client(world)
     world.publish(3, priorities=[0, 1, 0])
     client.nack(client.take(2))
@@ -282,7 +282,7 @@ def test_what_comes_back_is_as_urgent_as_before():
 
 @means("priorities", '`overflow="drop_oldest"`')
 def test_the_oldest_go_urgent_or_not():
-    world = World(priorities=2, max_messages=2, overflow="drop_oldest")
+    world = CheckedQueue(priorities=2, max_messages=2, overflow="drop_oldest")
     world.publish(2, priorities=[1, 0])
     world.publish(1, priorities=[0])
     assert given(Client(world)) == [1, 2]
@@ -290,7 +290,7 @@ def test_the_oldest_go_urgent_or_not():
 
 @means("`backoff`", "`nack(delay=…)`, `nack(count=False)`")
 def test_the_back_off_is_for_failures_that_say_nothing_else():
-    world = World(backoff=60)
+    world = CheckedQueue(backoff=60)
     client = Client(world)
     world.publish(3)
     delivery = client.take()
@@ -307,7 +307,7 @@ def test_the_back_off_is_for_failures_that_say_nothing_else():
 
 @means("`overflow`", "in flight, delays")
 def test_only_what_is_ready_makes_room():
-    world = World(max_messages=3, overflow="drop_oldest")
+    world = CheckedQueue(max_messages=3, overflow="drop_oldest")
     client = Client(world)
     world.publish(1)
     client.take()
@@ -320,7 +320,7 @@ def test_only_what_is_ready_makes_room():
 
 @means("`max_messages`, `max_bytes`", "subscriptions")
 def test_a_message_takes_room_until_all_are_done_with_it():
-    world = World(max_messages=2, retain="log")
+    world = CheckedQueue(max_messages=2, retain="log")
     client = Client(world)
     world.subscribe("idle")
     world.publish(2)
@@ -334,7 +334,7 @@ def test_a_message_takes_room_until_all_are_done_with_it():
 
 @means("`max_messages`, `max_bytes`", "dead letters")
 def test_dead_letters_take_no_room():
-    world = World(max_messages=1)
+    world = CheckedQueue(max_messages=1)
     client = Client(world)
     world.publish(1)
     client.nack(client.take(), reject=True)
@@ -345,7 +345,7 @@ def test_dead_letters_take_no_room():
 @means("`max_messages`, `max_bytes`", "`dedup_id`")
 def test_a_repetition_needs_room_and_takes_none():
     ids = [dedup_hash(b"a")]
-    world = World(max_messages=1, dedup_window=60)
+    world = CheckedQueue(max_messages=1, dedup_window=60)
     world.publish(1, dedup_hashes=ids)
     assert isinstance(world.publish(1, dedup_hashes=ids), QueueFull)
     world.update(overflow="drop_oldest")
@@ -358,7 +358,7 @@ def test_a_repetition_needs_room_and_takes_none():
 
 @means("log retention", "in flight, dead letters")
 def test_what_is_held_may_be_settled_and_what_is_dead_stays():
-    world = World(retain="log")
+    world = CheckedQueue(retain="log")
     client = Client(world)
     world.publish(4)
     delivery = client.take(3)
@@ -372,7 +372,7 @@ def test_what_is_held_may_be_settled_and_what_is_dead_stays():
 
 @means("`keep_last`, `delete_key`", "subscriptions")
 def test_subscriptions_lose_removed_messages_as_they_do_expired_ones():
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(world.machine.activation_command(levels.REMOVAL))
     world.configure(retain="log", index_keys=True)
     client = Client(world)
@@ -392,7 +392,7 @@ def test_subscriptions_lose_removed_messages_as_they_do_expired_ones():
 
 @means("subscriptions", "`delivery_limit`, dead letters, time to live")
 def test_each_subscription_has_failures_of_its_own():
-    world = World(delivery_limit=1)
+    world = CheckedQueue(delivery_limit=1)
     client = Client(world)
     world.subscribe("billing")
     world.publish(1)
@@ -407,7 +407,7 @@ def test_each_subscription_has_failures_of_its_own():
 
 @means("`purge_queue`", "in flight, dead letters")
 def test_purging_takes_what_is_ready_or_waits():
-    world = World()
+    world = CheckedQueue()
     client = Client(world)
     world.publish(4, due=[0, 0, 0, later(world, 9)])
     delivery = client.take(2)
@@ -426,7 +426,7 @@ def sent(**options):
 
 @means("transactions", "`max_messages`, `max_bytes`")
 def test_what_is_acknowledged_makes_room_afterwards():
-    world = World(max_messages=1)
+    world = CheckedQueue(max_messages=1)
     client = Client(world)
     world.publish(1)
     assert isinstance(client.commit(client.take(), publishes=[sent()]), QueueFull)
@@ -434,14 +434,14 @@ def test_what_is_acknowledged_makes_room_afterwards():
 
 @means("transactions", "`dedup_id`")
 def test_a_transaction_takes_no_ids():
-    client = Client(World(dedup_window=60))
+    client = Client(CheckedQueue(dedup_window=60))
     reply = client.commit(publishes=[sent(dedup_hashes=[dedup_hash(b"a")])])
     assert isinstance(reply, InvalidArgument)
 
 
 @means("`dead_letter_queue`", "redrive, purge")
 def test_what_is_on_its_way_is_left_alone():
-    world = World()
+    world = CheckedQueue()
     client = Client(world)
     world.publish(2)
     client.nack(client.take(), reject=True)

@@ -8,7 +8,7 @@ from collections import deque
 from random import Random
 
 import pytest
-from queue_world import QUEUE, SECOND, Client, World
+from queue_world import QUEUE, SECOND, CheckedQueue, Client
 
 from raftq.batch import encode, encode_stamp
 from raftq.errors import RaftqError
@@ -41,7 +41,7 @@ class Pipeline:
 
     def __init__(self, seed):
         self.draw = draw = Random(seed)
-        self.world = World(
+        self.world = CheckedQueue(
             partitions=PARTITIONS,
             delivery_limit=draw.choice([2, None]),
             visibility_timeout=5,

@@ -5,7 +5,7 @@ from dataclasses import fields
 from random import Random
 
 import pytest
-from queue_world import DEFAULT, QUEUE, SECOND, Client, World, items_of
+from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, items_of
 
 from raftq.batch import encode
 from raftq.limits import FEATURE_LEVEL, SESSION_REPLIES
@@ -54,7 +54,7 @@ def run(world, *entry):
 
 @pytest.mark.parametrize("partitions", [1, 3])
 def test_a_job_and_the_ack_of_the_last_one_are_predicted(partitions):
-    world = World(partitions=partitions)
+    world = CheckedQueue(partitions=partitions)
     worker, other = Client(world), Client(world)
     predicted, replies = run(world, publish(world), deliver_to(taker(worker)))
     assert predicted == replies
@@ -69,7 +69,7 @@ def test_a_job_and_the_ack_of_the_last_one_are_predicted(partitions):
 
 
 def test_an_ack_and_a_delivery_from_a_backlog_are_predicted():
-    world = World()
+    world = CheckedQueue()
     world.publish(100)
     worker = Client(world)
     predicted, replies = run(world, ack(worker, worker.take(1)), deliver_to(taker(worker)))
@@ -87,7 +87,7 @@ def test_an_ack_and_a_delivery_from_a_backlog_are_predicted():
     ids=str,
 )  # fmt: skip
 def test_other_options_are_not_predicted(options):
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(encode_activate_level(FEATURE_LEVEL))
     world.configure(**options)
     world.publish()
@@ -97,14 +97,14 @@ def test_other_options_are_not_predicted(options):
 
 @pytest.mark.parametrize("priority", [0, 1, 2, 200])
 def test_a_lone_job_of_any_priority_is_predicted(priority):
-    world = World(**TASK_QUEUE)
+    world = CheckedQueue(**TASK_QUEUE)
     job = publish(world, priority=priority)
     predicted, replies = run(world, job, deliver_to(taker(Client(world), 10)))
     assert predicted == replies
 
 
 def test_a_choice_between_priorities_is_not_predicted():
-    world = World(**TASK_QUEUE)
+    world = CheckedQueue(**TASK_QUEUE)
     worker = Client(world)
     jobs = [publish(world, priority=priority) for priority in (0, 2)]
     assert run(world, *jobs, deliver_to(taker(worker)))[0] is None
@@ -113,7 +113,7 @@ def test_a_choice_between_priorities_is_not_predicted():
 
 
 def test_a_job_that_may_be_a_duplicate_is_not_predicted():
-    world = World(**TASK_QUEUE)
+    world = CheckedQueue(**TASK_QUEUE)
     worker = Client(world)
     for _ in range(2):
         job = publish(world, dedup_hashes=[b"same" * 4])
@@ -128,7 +128,7 @@ def test_an_option_is_predictable_only_if_it_is_listed():
 
 
 def test_other_commands_and_repeated_requests_are_not_predicted():
-    world = World()
+    world = CheckedQueue()
     world.publish(10)
     worker = Client(world)
     first = taker(worker)
@@ -145,7 +145,7 @@ class RandomEntries:
 
     def __init__(self, seed, config):
         self.random = Random(seed)
-        self.world = World(partitions=1 + seed % 3, visibility_timeout=20, **config)
+        self.world = CheckedQueue(partitions=1 + seed % 3, visibility_timeout=20, **config)
         self.priorities = config.get("priorities", 1)
         if seed % 2:
             self.world.apply(encode_activate_level(FEATURE_LEVEL))

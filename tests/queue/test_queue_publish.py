@@ -1,7 +1,7 @@
 """Publishing: stamps, duplicates, fences and limits, judged before the log and never refused after."""
 
 import pytest
-from queue_world import NOON, QUEUE, SECOND, Client, World, all_bytes, copy_of
+from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, all_bytes, copy_of
 
 from raftq.batch import encode, read_stamp
 from raftq.errors import (
@@ -35,7 +35,7 @@ def opening(producer, *, epoch=0, opener=1):
 
 
 def test_offsets_follow_each_other_and_subscribers_are_told():
-    world = World()
+    world = CheckedQueue()
     assert world.publish(3) == Published(0, 3, duplicate=False)
     assert world.effects == (Available(QUEUE, "default"),)
     world.subscribe("billing")
@@ -44,19 +44,19 @@ def test_offsets_follow_each_other_and_subscribers_are_told():
 
 
 def test_batches_in_flight_are_stamped_one_after_the_other():
-    world = World()
+    world = CheckedQueue()
     stamps = [read_stamp(world.admit(batch(count), index=7).header) for count in (2, 1, 4)]
     assert [stamp.base_offset for stamp in stamps] == [0, 2, 3]
     assert [stamp.count for stamp in stamps] == [2, 1, 4]
 
 
 def test_a_publish_to_no_partition_is_refused():
-    world = World()
+    world = CheckedQueue()
     assert isinstance(world.publish(queue=99), QueueNotFound)
 
 
 def test_what_the_admission_let_in_is_never_refused_so_a_wrong_stamp_is_a_bug():
-    world = World()
+    world = CheckedQueue()
     header = world.admit(batch(3)).header
     world.apply(header, batch(3))
     with pytest.raises(AssertionError, match="does not continue 3"):
@@ -74,13 +74,13 @@ def test_what_the_admission_let_in_is_never_refused_so_a_wrong_stamp_is_a_bug():
     ],
 )
 def test_a_wish_that_the_queue_cannot_fulfil_is_refused_not_ignored(options, wish, what):
-    reply = World(**options).publish(**wish)
+    reply = CheckedQueue(**options).publish(**wish)
     assert isinstance(reply, InvalidArgument)
     assert what in str(reply)
 
 
 def test_keys_headers_and_times_are_taken():
-    world = World()
+    world = CheckedQueue()
     reply = world.publish(2, keys=[b"a", None], headers=[{"k": 1}, None], times=[NOON, NOON + 1])
     assert reply == Published(0, 2, duplicate=False)
     # Bodies, the key, and the headers of the first message.
@@ -88,7 +88,7 @@ def test_keys_headers_and_times_are_taken():
 
 
 def test_a_message_over_the_bound_is_refused_by_its_own_length():
-    world = World(max_message_bytes=20)
+    world = CheckedQueue(max_message_bytes=20)
     assert world.publish(10, size=20).count == 10
     assert isinstance(world.publish(size=21), MessageTooLarge)
     assert isinstance(world.publish(bodies=[b"x" * 21, b""]), MessageTooLarge)
@@ -99,7 +99,7 @@ def test_a_message_over_the_bound_is_refused_by_its_own_length():
 
 def test_a_duplicate_of_an_original_in_flight_waits_for_it():
     """Its answer leaves only with the original's index: the leader may lose that entry yet."""
-    world = World()
+    world = CheckedQueue()
     body = batch(3, producer=5)
     assert isinstance(world.admit(body, index=10), Admitted)
     verdict = world.admit(body, index=10)
@@ -111,14 +111,14 @@ def test_a_duplicate_of_an_original_in_flight_waits_for_it():
 
 @planted("duplicate_answered_early")
 def test_the_seeded_bug_answers_a_duplicate_of_an_original_in_flight_at_once():
-    world = World()
+    world = CheckedQueue()
     body = batch(3, producer=5)
     world.admit(body, index=10)
     assert world.admit(body, index=10).index == 0
 
 
 def test_a_duplicate_of_an_applied_original_gets_the_originals_offset():
-    world = World()
+    world = CheckedQueue()
     first = world.publish(3, producer=5)
     at = world.index
     world.publish(2)
@@ -128,7 +128,7 @@ def test_a_duplicate_of_an_applied_original_gets_the_originals_offset():
 
 def test_an_original_lost_with_its_leader_is_admitted_again():
     """The overlay is thrown away with the leader; what never was applied is no original."""
-    world = World()
+    world = CheckedQueue()
     body = batch(3, producer=5)
     world.admit(body, index=10)
     world.change_leader(SECOND)
@@ -136,7 +136,7 @@ def test_an_original_lost_with_its_leader_is_admitted_again():
 
 
 def test_another_body_under_an_old_sequence_is_refused_not_swallowed():
-    world = World()
+    world = CheckedQueue()
     world.publish(2, producer=5)
     for other in ({"size": 11}, {"count": 1}, {"count": 3}):
         reply = world.publish(**{"count": 2, "producer": 5, **other})
@@ -147,7 +147,7 @@ def test_another_body_under_an_old_sequence_is_refused_not_swallowed():
 
 
 def test_a_gap_is_refused_and_the_missing_batch_still_fits():
-    world = World()
+    world = CheckedQueue()
     world.publish(2, producer=5)
     gap = world.publish(1, producer=5, sequence=3)
     assert isinstance(gap, SequenceGap)
@@ -156,7 +156,7 @@ def test_a_gap_is_refused_and_the_missing_batch_still_fits():
 
 
 def test_a_sequence_inside_an_old_batch_is_refused():
-    world = World()
+    world = CheckedQueue()
     world.publish(4, producer=5)
     reply = world.publish(1, producer=5, sequence=2)
     assert isinstance(reply, SequenceGap)
@@ -164,7 +164,7 @@ def test_a_sequence_inside_an_old_batch_is_refused():
 
 
 def test_sixty_four_batches_are_remembered():
-    world = World()
+    world = CheckedQueue()
     replies = [world.publish(1, producer=5, sequence=sequence) for sequence in range(70)]
     for sequence in range(6, 70):
         verdict = world.publish(1, producer=5, sequence=sequence)
@@ -175,7 +175,7 @@ def test_sixty_four_batches_are_remembered():
 
 
 def test_no_more_batches_are_let_in_flight_than_are_remembered():
-    world = World()
+    world = CheckedQueue()
     for sequence in range(64):
         assert isinstance(world.admit(batch(producer=5, sequence=sequence)), Admitted)
     assert isinstance(world.admit(batch(producer=5, sequence=64)), Busy)
@@ -183,7 +183,7 @@ def test_no_more_batches_are_let_in_flight_than_are_remembered():
 
 
 def test_a_producer_never_opened_begins_at_zero():
-    world = World()
+    world = CheckedQueue()
     unknown = world.publish(1, producer=5, sequence=7)
     assert isinstance(unknown, SessionExpired)
     assert unknown.outcome == "not_applied"
@@ -193,12 +193,12 @@ def test_a_producer_never_opened_begins_at_zero():
 
 
 def test_producer_zero_has_no_duplicates():
-    world = World()
+    world = CheckedQueue()
     assert [world.publish(1).base_offset for _ in range(3)] == [0, 1, 2]
 
 
 def test_an_opened_producer_goes_on_where_it_was_and_fences_its_older_self():
-    world = World()
+    world = CheckedQueue()
     assert world.apply(opening(5, opener=1)) == ProducerOpened(5, 1, -1, -1, opened=True)
     world.publish(3, producer=5, epoch=1)
     assert world.apply(opening(5, epoch=1, opener=2)) == ProducerOpened(5, 2, 2, 2, opened=True)
@@ -209,7 +209,7 @@ def test_an_opened_producer_goes_on_where_it_was_and_fences_its_older_self():
 
 
 def test_who_opens_a_producer_without_knowing_its_epoch_is_told_it_and_fences_nobody():
-    world = World()
+    world = CheckedQueue()
     world.apply(opening(5, opener=1))
     world.publish(3, producer=5, epoch=1)
     for epoch in (0, 2, 9):
@@ -219,7 +219,7 @@ def test_who_opens_a_producer_without_knowing_its_epoch_is_told_it_and_fences_no
 
 
 def test_a_repeated_opening_gets_the_same_answer_and_one_that_comes_late_changes_nothing():
-    world = World()
+    world = CheckedQueue()
     first = world.apply(opening(5, opener=1))
     assert world.apply(opening(5, opener=1)) == first
     second = world.apply(opening(5, epoch=1, opener=2))
@@ -232,7 +232,7 @@ def test_a_repeated_opening_gets_the_same_answer_and_one_that_comes_late_changes
 
 
 def test_a_producer_that_was_never_opened_can_begin_anew():
-    world = World()
+    world = CheckedQueue()
     world.publish(2, producer=5)
     assert world.apply(opening(5, opener=1)) == ProducerOpened(5, 1, 1, 1, opened=True)
     # What was sent before and arrives now is refused, but for what is in the log already.
@@ -243,7 +243,7 @@ def test_a_producer_that_was_never_opened_can_begin_anew():
 
 
 def test_an_idle_producer_is_forgotten_and_its_old_batches_are_refused_not_taken_as_new():
-    world = World()
+    world = CheckedQueue()
     world.apply(opening(5))
     world.publish(2, producer=5, epoch=1)
     world.now += PRODUCER_EXPIRES_MICROS - 1
@@ -263,7 +263,7 @@ def test_an_idle_producer_is_forgotten_and_its_old_batches_are_refused_not_taken
 def test_there_are_not_more_producers_than_the_bound(monkeypatch):
     for module in ("producing.admit", "administration.operations"):
         monkeypatch.setattr(f"raftq.queue.{module}.MAX_PRODUCERS", 2)
-    world = World()
+    world = CheckedQueue()
     world.publish(1, producer=5)
     admitted = world.admit(batch(producer=6))
     assert isinstance(world.admit(batch(producer=7)), Busy)
@@ -281,7 +281,7 @@ def test_there_are_not_more_producers_than_the_bound(monkeypatch):
 
 
 def test_a_producer_in_use_is_not_forgotten():
-    world = World()
+    world = CheckedQueue()
     for sequence in range(4):
         world.now += UNNAMED_PRODUCER_EXPIRES_MICROS // 2
         world.publish(1, producer=5, sequence=sequence)
@@ -291,7 +291,7 @@ def test_a_producer_in_use_is_not_forgotten():
 
 def test_a_producer_without_a_name_is_forgotten_sooner():
     """Each process that sends one message is one, and a group knows so many."""
-    world = World()
+    world = CheckedQueue()
     world.apply(opening(5))
     world.publish(1, producer=5, epoch=1)
     world.publish(1, producer=6)
@@ -304,7 +304,7 @@ def test_a_producer_without_a_name_is_forgotten_sooner():
 
 
 def test_a_tick_in_flight_that_forgets_the_producer_does_not_spoil_an_admitted_stamp():
-    world = World()
+    world = CheckedQueue()
     world.publish(2, producer=5)
     world.now += PRODUCER_EXPIRES_MICROS
     body = batch(2, producer=5, sequence=2)
@@ -329,7 +329,7 @@ def test_a_tick_in_flight_that_forgets_the_producer_does_not_spoil_an_admitted_s
 )
 def test_a_publish_waits_for_what_the_admission_does_not_foresee(header):
     """A stamp that apply would refuse spoils every stamp behind it."""
-    world = World()
+    world = CheckedQueue()
     assert world.admission.admit(header, b"", 20, NOON) == Admitted(header)
     assert world.admit(batch(), index=21) == Later(20)
     world.admission.applied(19)
@@ -339,7 +339,7 @@ def test_a_publish_waits_for_what_the_admission_does_not_foresee(header):
 
 
 def test_a_publish_waits_for_the_last_of_them():
-    world = World()
+    world = CheckedQueue()
     for index in (20, 22):
         world.admission.admit(opening(index), b"", index, NOON)
     assert world.admit(batch(), index=23) == Later(22)
@@ -350,7 +350,7 @@ def test_a_publish_waits_for_the_last_of_them():
 
 
 def test_a_publish_behind_a_drop_is_refused_and_one_before_it_is_applied():
-    world = World()
+    world = CheckedQueue()
     body = batch(2)
     before = world.admit(body)
     drop = commands.encode_drop(QUEUE, 0, force=True)
@@ -362,7 +362,7 @@ def test_a_publish_behind_a_drop_is_refused_and_one_before_it_is_applied():
 
 
 def test_commands_that_only_make_room_stop_nothing():
-    world = World()
+    world = CheckedQueue()
     client = Client(world)
     world.publish(2)
     delivery = client.take()
@@ -374,7 +374,7 @@ def test_commands_that_only_make_room_stop_nothing():
 
 
 def test_a_lowered_limit_does_not_refuse_what_was_admitted_before_it():
-    world = World(max_messages=10)
+    world = CheckedQueue(max_messages=10)
     body = batch(5)
     admitted = world.admit(body, index=world.index + 2)
     config = QueueConfig.from_user({"max_messages": 1})
@@ -384,7 +384,7 @@ def test_a_lowered_limit_does_not_refuse_what_was_admitted_before_it():
 
 
 def test_the_overlay_is_empty_when_everything_is_applied():
-    world = World()
+    world = CheckedQueue()
     bodies = [batch(1, producer=5, sequence=sequence) for sequence in range(3)]
     headers = [world.admit(body, index=world.index + 1).header for body in bodies]
     world.admission.admit(opening(7), b"", world.index + 1, NOON)
@@ -398,7 +398,7 @@ def test_the_overlay_is_empty_when_everything_is_applied():
 
 
 def test_admission_reads_the_state_and_changes_nothing():
-    world = World()
+    world = CheckedQueue()
     before = all_bytes(world.machine)
     world.admit(batch(3, producer=5))
     world.admission.admit(commands.encode_drop(QUEUE, 0, force=True), b"", 9, NOON)
@@ -407,14 +407,14 @@ def test_admission_reads_the_state_and_changes_nothing():
 
 
 def test_a_damaged_batch_is_refused_with_a_type():
-    world = World()
+    world = CheckedQueue()
     body = batch(2)
     for damaged in (b"", body[:50], b"x" + body[1:], body[:-1]):
         assert isinstance(world.admit(damaged), RaftqError)
 
 
 def test_a_batch_sent_again_is_answered_with_what_its_ids_repeated():
-    world = World(dedup_window=60)
+    world = CheckedQueue(dedup_window=60)
     ids = [b"a" * 16, b"b" * 16, b"a" * 16]
     first = world.publish(3, producer=5, dedup_hashes=ids)
     assert first.repeated == ((2, 0),)

@@ -1,6 +1,6 @@
 """What a description says of who has what, and of what happens next by itself."""
 
-from queue_world import NOON, QUEUE, SECOND, Client, World
+from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client
 
 from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.offsets import encode_set_cursor
@@ -12,11 +12,11 @@ def status(world):
 
 
 def test_an_empty_queue_waits_for_nothing():
-    assert status(World()) == (None, None, None, (), None, "")
+    assert status(CheckedQueue()) == (None, None, None, (), None, "")
 
 
 def test_the_lowest_ready_message_is_named():
-    world = World()
+    world = CheckedQueue()
     world.publish(9)
     assert status(world).first_ready == 0
     client = Client(world)
@@ -27,7 +27,7 @@ def test_the_lowest_ready_message_is_named():
 
 
 def test_who_holds_most_comes_first_with_the_first_deadline():
-    world = World()
+    world = CheckedQueue()
     world.publish(9)
     few, many = Client(world), Client(world)
     few.take(2)
@@ -44,7 +44,7 @@ def test_who_holds_most_comes_first_with_the_first_deadline():
 
 
 def test_what_is_delayed_says_when_it_is_due():
-    world = World()
+    world = CheckedQueue()
     world.publish(3)
     client = Client(world)
     delivery = client.take(3)
@@ -56,7 +56,7 @@ def test_what_is_delayed_says_when_it_is_due():
 
 
 def test_a_cursor_moves_on_alone_until_it_is_dropped():
-    world = World()
+    world = CheckedQueue()
     world.publish(9)
 
     def after(offset):

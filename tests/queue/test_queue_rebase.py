@@ -7,7 +7,7 @@ from array import array
 import pytest
 import queue_world
 from queue_random import KINDS, RandomRun
-from queue_world import NOON, QUEUE, SECOND, Client, World, copy_of
+from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, copy_of
 
 import raftq.queue
 from raftq.limits import UNNAMED_PRODUCER_EXPIRES_MICROS
@@ -167,7 +167,7 @@ def test_a_shifted_partition_equals_one_with_the_same_history_at_another_time(se
 def test_deliveries_pass_to_their_new_holders(loose_rows, monkeypatch):
     monkeypatch.setattr(deliveries, "LOOSE_ROWS", loose_rows)
     monkeypatch.setattr(deliveries, "CROWDED", 0)
-    world = World()
+    world = CheckedQueue()
     world.apply(encode_activate_level())
     world.publish(100)
     first, second, third = clients = [Client(world) for _ in range(3)]
@@ -184,7 +184,7 @@ def test_deliveries_pass_to_their_new_holders(loose_rows, monkeypatch):
 
 @pytest.mark.parametrize("keeps_owners", [True, False])
 def test_producers_wait_for_the_new_index_and_lose_foreign_owners(keeps_owners):
-    world = World()
+    world = CheckedQueue()
     world.apply(encode_activate_level())
     for sequence in range(3):
         world.publish(producer=5, sequence=sequence)
@@ -198,7 +198,7 @@ def test_producers_wait_for_the_new_index_and_lose_foreign_owners(keeps_owners):
 
 @pytest.mark.parametrize("shift", [SECOND, -SECOND, 3 * UNNAMED_PRODUCER_EXPIRES_MICROS + 1])
 def test_evicted_producers_are_not_forgotten_early(shift):
-    world, period = World(), UNNAMED_PRODUCER_EXPIRES_MICROS
+    world, period = CheckedQueue(), UNNAMED_PRODUCER_EXPIRES_MICROS
     world.apply(encode_activate_level())
     for now in (NOON - NOON % period, NOON - NOON % period - 1):
         world.machine._state.partitions[QUEUE, 0].evicted = evicted = EvictedProducers()

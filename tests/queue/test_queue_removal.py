@@ -5,7 +5,7 @@ from bisect import bisect_right
 from itertools import pairwise
 
 import pytest
-from queue_world import QUEUE, SECOND, Client, World, all_bytes, copy_of, offsets, replay
+from queue_world import QUEUE, SECOND, CheckedQueue, Client, all_bytes, copy_of, offsets, replay
 
 from raftq import levels
 from raftq.batch import dedup_hash, encode, encode_stamp, key_hash
@@ -45,7 +45,7 @@ ORDERINGS = [
 
 
 def log_with(**options):
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(world.machine.activation_command(levels.REMOVAL))
     world.configure(**{"retain": "log", "index_keys": True, **options})
     return world
@@ -92,7 +92,7 @@ def gone(world):
 
 
 def test_the_commands_are_refused_below_their_level():
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(encode_activate_level(levels.KEY_INDEX.level))
     world.configure(retain="log", index_keys=True)
     world.publish(1, keys=[b"a"])

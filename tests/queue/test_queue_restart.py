@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from queue_world import NOON, QUEUE, SECOND, Client, World, offsets
+from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, offsets
 
 from raftq.errors import InvalidArgument, UnsupportedVersion
 from raftq.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, RECOVERY_TERMS
@@ -25,7 +25,7 @@ def opening(generation, **options):
 
 
 def at_level(level):
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(encode_activate_level(level))
     return world
 

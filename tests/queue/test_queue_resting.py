@@ -3,7 +3,7 @@
 from itertools import islice, pairwise
 
 import pytest
-from queue_world import QUEUE, Client, World, copy_of
+from queue_world import QUEUE, CheckedQueue, Client, copy_of
 from support.allocations import traced
 
 from raftq.errors import InvalidArgument
@@ -50,7 +50,7 @@ def test_an_idle_partition_takes_under_3_kb(is_loaded):
 @pytest.mark.parametrize("is_loaded", [False, True])
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
 def test_using_a_partition_leaves_an_idle_one_as_it_was(options, is_loaded):
-    world = World(partitions=2, configure=False)
+    world = CheckedQueue(partitions=2, configure=False)
     world.apply(encode_activate_level(3))
     world.configure(**options)
     if is_loaded:
@@ -66,7 +66,7 @@ def test_using_a_partition_leaves_an_idle_one_as_it_was(options, is_loaded):
 
 
 def test_one_idle_partition_stands_for_all_with_its_audit_retention():
-    world = World(partitions=3, audit_retention=5)
+    world = CheckedQueue(partitions=3, audit_retention=5)
     world.configure(QUEUE + 1, audit_retention=7)
     kept = [(each.queue, each.audit_micros) for each in world.machine.kept()]
     assert kept == [(QUEUE, 5_000_000), (QUEUE + 1, 7_000_000)]
@@ -74,7 +74,7 @@ def test_one_idle_partition_stands_for_all_with_its_audit_retention():
 
 
 def test_a_partition_is_active_until_its_messages_are_released():
-    world = World(retain_seconds=1)
+    world = CheckedQueue(retain_seconds=1)
     assert tuple(world.machine.expiring()) == ()
     world.publish(2)
     client = Client(world)
@@ -90,7 +90,7 @@ def test_a_partition_is_active_until_its_messages_are_released():
 
 
 def test_each_reader_hears_of_a_change_once():
-    world = World()
+    world = CheckedQueue()
     world.configure(QUEUE + 1)
     take = world.machine.take_changed
     assert (take("one"), take("other")) == (None, None)
@@ -127,7 +127,7 @@ def test_a_snapshot_encodes_only_what_has_changed_and_little_at_a_time(monkeypat
 @pytest.mark.parametrize("slices", range(6))
 def test_a_change_during_a_snapshot_reaches_only_the_next_one(monkeypatch, slices):
     monkeypatch.setattr(incremental_snapshot, "_SLICE_ITEMS", 1)
-    world = World(partitions=2)
+    world = CheckedQueue(partitions=2)
     world.apply(encode_activate_level(3))
     before, snapshot = world.machine.digest(), world.machine.snapshot()
     first = list(islice(snapshot, slices))
@@ -140,7 +140,7 @@ def test_a_change_during_a_snapshot_reaches_only_the_next_one(monkeypatch, slice
 
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
 def test_a_cut_keeps_a_partition_that_changes_before_it_is_read(options):
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(encode_activate_level(3))
     world.configure(**options)
     world.publish(2)

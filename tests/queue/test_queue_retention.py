@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from queue_world import NOON, QUEUE, SECOND, Client, World, check_retention, copy_of, offsets
+from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, check_retention, copy_of, offsets
 
 from raftq.batch import dedup_hash, encode
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueFull
@@ -25,7 +25,7 @@ DAY = 24 * 3_600 * SECOND
 
 def settled_world(count=10, **options):
     """All messages are settled."""
-    world = World(**options)
+    world = CheckedQueue(**options)
     world.publish(count)
     client = Client(world)
     client.ack(client.take(count))
@@ -33,7 +33,7 @@ def settled_world(count=10, **options):
 
 
 def test_a_queue_machine_says_what_it_keeps():
-    world = World(partitions=2, audit_retention=0)
+    world = CheckedQueue(partitions=2, audit_retention=0)
     assert isinstance(world.machine, Retaining)
     world.publish(3, partition=1)
     client = Client(world)
@@ -199,7 +199,7 @@ def test_partitions_that_are_closed_or_unknown_stop_no_release():
 
 
 def test_a_release_past_a_dead_letter_waits_until_it_is_purged():
-    world = World()
+    world = CheckedQueue()
     world.publish(3)
     client = Client(world)
     delivery = client.take(3)
@@ -219,7 +219,7 @@ def test_a_release_past_a_dead_letter_waits_until_it_is_purged():
 
 @planted("truncation_unchecked")
 def test_a_checker_can_be_checked():
-    world = World()
+    world = CheckedQueue()
     world.publish(5)
     header = world.machine.release_command(
         2, CHAIN, (RetentionBound(QUEUE, partition=0, offset=4),)
@@ -232,7 +232,7 @@ def test_a_checker_can_be_checked():
 
 def test_what_is_gone_does_not_come_alive_for_a_new_subscription():
     """Neither from the earliest, nor from an offset; and limits count what they did before."""
-    world = World(max_messages=10, max_bytes=100)
+    world = CheckedQueue(max_messages=10, max_bytes=100)
     world.publish(10)
     client = Client(world)
     client.ack(client.take(10), (1, 4), (6, 7))
@@ -283,7 +283,7 @@ def test_a_log_keeps_what_is_settled_until_its_floor():
 
 def test_a_later_subscription_of_a_log_is_not_given_what_nobody_was_to_get():
     """What was cancelled, or repeated an id, is so for everybody; also while it has a time to live."""
-    world = World(retain="log", dedup_window=60, message_ttl=50)
+    world = CheckedQueue(retain="log", dedup_window=60, message_ttl=50)
     one, other = dedup_hash(b"one"), dedup_hash(b"other")
     world.publish(3, dedup_hashes=[one, one, other], delay_us=10 * SECOND)
     cancel = encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[1, 2])
@@ -319,7 +319,7 @@ def test_the_floor_never_falls_and_never_passes_the_end():
 
 
 def test_a_partition_that_is_no_log_forgets_nothing():
-    world = World()
+    world = CheckedQueue()
     world.publish(5)
     before = world.machine.digest()
     assert world.expire((0, 3)) == LogsExpired(0)
@@ -327,7 +327,7 @@ def test_a_partition_that_is_no_log_forgets_nothing():
 
 
 def test_delayed_messages_below_the_floor_are_forgotten_and_wake_nobody():
-    world = World(retain="log")
+    world = CheckedQueue(retain="log")
     world.publish(6)
     client = Client(world)
     delivery = client.take(6)
@@ -343,7 +343,7 @@ def test_delayed_messages_below_the_floor_are_forgotten_and_wake_nobody():
 
 @pytest.mark.parametrize("how", ["nack", "delay", "expiry", "release", "goodbye"])
 def test_what_is_given_back_below_the_floor_is_forgotten(how):
-    world = World(retain="log")
+    world = CheckedQueue(retain="log")
     world.publish(6)
     client = Client(world)
     delivery = client.take(6)
@@ -362,7 +362,7 @@ def test_what_is_given_back_below_the_floor_is_forgotten(how):
 
 
 def test_what_is_rejected_below_the_floor_is_a_dead_letter():
-    world = World(retain="log", delivery_limit=1)
+    world = CheckedQueue(retain="log", delivery_limit=1)
     world.publish(6)
     client = Client(world)
     delivery = client.take(6)
@@ -390,7 +390,7 @@ def test_a_queue_that_becomes_a_log_begins_its_history_then():
 
 
 def test_a_log_that_becomes_a_queue_keeps_what_somebody_needs():
-    world = World(retain="log")
+    world = CheckedQueue(retain="log")
     world.publish(8)
     client = Client(world)
     delivery = client.take(4)
@@ -421,7 +421,7 @@ def batches(machine, count, *, random, lengths=lambda random: [random.randrange(
 def test_memory_of_a_long_log_is_bounded_and_its_bytes_add_up(limits):
     """With a limit of bytes, what counts keeps its exact marks; what is settled does not need them."""
     random = Random(7)
-    world = World(retain="log", **limits)
+    world = CheckedQueue(retain="log", **limits)
     machine, client = world.machine, Client(world)
     exact, partition = [], machine._state.partitions[QUEUE, 0]
     for base in range(0, 6_000, 1_500):

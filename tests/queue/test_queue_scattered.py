@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 from queue_large import Unchecked, most_calls_in_a_step
-from queue_world import QUEUE, SECOND, Client, World, all_bytes, copy_of, offsets, replay
+from queue_world import QUEUE, SECOND, CheckedQueue, Client, all_bytes, copy_of, offsets, replay
 
 from raftq.errors import InvalidArgument
 from raftq.queue.commands import encode_ack
@@ -22,7 +22,7 @@ from raftq.queue.structures.spans import MessageSpan
 
 
 def world_at(level, **options):
-    world = World(priorities=5, **options)
+    world = CheckedQueue(priorities=5, **options)
     world.apply(encode_activate_level(level))
     return world
 

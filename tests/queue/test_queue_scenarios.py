@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 
 import pytest
-from queue_world import DEFAULT, NOON, SECOND, Client, World
+from queue_world import DEFAULT, NOON, SECOND, CheckedQueue, Client
 
 from raftq.errors import RaftqError
 from raftq.machine import DuplicateOf, RetentionBound
@@ -62,7 +62,7 @@ class Story:
             name: float(v) if "." in v else int(v) if v.isdigit() else v
             for name, v in options.items()
         }
-        self.world = World(partitions=values.pop("partitions", 1), **values)
+        self.world = CheckedQueue(partitions=values.pop("partitions", 1), **values)
         return ["ok"]
 
     def client(self, *names):

@@ -1,7 +1,7 @@
 """Sessions: what may be repeated, who holds what after a reconnect, and who is given back what."""
 
 import pytest
-from queue_world import DEFAULT, QUEUE, SECOND, Client, World, offsets
+from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, offsets
 
 from raftq.errors import Busy, InvalidArgument, SessionExpired
 from raftq.limits import SESSION_EXPIRES_MICROS, SESSION_REPLIES
@@ -14,7 +14,7 @@ def opened(world, *clients):
 
 
 def test_a_session_is_named_by_its_place_in_the_log():
-    world = World()
+    world = CheckedQueue()
     first, second = Client(world).session, Client(world).session
     assert first < second
     assert world.machine.session_exists(second)
@@ -26,7 +26,7 @@ def test_a_session_is_named_by_its_place_in_the_log():
 
 
 def test_a_repeated_ack_is_a_success():
-    world, client = opened(World())
+    world, client = opened(CheckedQueue())
     world.publish(3)
     delivery = client.take(number=1)
     assert client.ack(delivery, number=2, wanted=1) == Settled(())
@@ -37,7 +37,7 @@ def test_a_repeated_ack_is_a_success():
 
 
 def test_a_repeated_nack_does_not_give_back_what_another_consumer_has_now():
-    world, one, two = opened(World(), 2)
+    world, one, two = opened(CheckedQueue(), 2)
     world.publish(1)
     delivery = one.take(number=1)
     one.nack(delivery, number=2)
@@ -48,7 +48,7 @@ def test_a_repeated_nack_does_not_give_back_what_another_consumer_has_now():
 
 
 def test_a_repeated_receive_returns_what_is_still_held():
-    world, client = opened(World())
+    world, client = opened(CheckedQueue())
     world.publish(10)
     first = client.take(4, number=1)
     assert client.take(4, number=1) == first
@@ -58,14 +58,14 @@ def test_a_repeated_receive_returns_what_is_still_held():
 
 
 def test_a_repeated_receive_of_which_nothing_is_held_runs_anew():
-    world, client = opened(World())
+    world, client = opened(CheckedQueue())
     world.publish(10)
     client.ack(client.take(4, number=1), number=2, wanted=1)
     assert client.take(4, number=1).ranges == (Range(4, 8, 1),)
 
 
 def test_a_refusal_is_remembered_as_any_reply():
-    world, client = opened(World())
+    world, client = opened(CheckedQueue())
     wanted = {"queue": QUEUE, "partition": 0, "subscription": "nobody"}
     by = client.by()
     first = world.apply(commands.encode_purge(by, **wanted))
@@ -76,7 +76,7 @@ def test_a_refusal_is_remembered_as_any_reply():
 
 
 def test_a_number_means_one_command():
-    world, client = opened(World())
+    world, client = opened(CheckedQueue())
     world.publish(1)
     delivery = client.take(number=1)
     assert isinstance(client.ack(delivery, number=1), InvalidArgument)
@@ -84,7 +84,7 @@ def test_a_number_means_one_command():
 
 
 def test_replies_are_forgotten_when_they_are_not_wanted_and_their_numbers_refused():
-    world, client = opened(World())
+    world, client = opened(CheckedQueue())
     world.publish(4)
     delivery = client.take(number=1)
     client.ack(delivery, (0, 1), number=2, wanted=1)
@@ -98,14 +98,14 @@ def test_replies_are_forgotten_when_they_are_not_wanted_and_their_numbers_refuse
 
 
 def test_no_more_numbers_are_taken_than_replies_are_kept():
-    world, client = opened(World())
+    world, client = opened(CheckedQueue())
     world.publish(1)
     assert isinstance(client.receive(number=SESSION_REPLIES, wanted=0), Busy)
     assert client.take(number=SESSION_REPLIES - 1, wanted=0)
 
 
 def test_numbers_may_arrive_in_any_order():
-    world, client = opened(World())
+    world, client = opened(CheckedQueue())
     world.publish(2)
     later = client.take(1, number=9, wanted=1)
     sooner = client.take(1, number=4, wanted=1)
@@ -114,7 +114,7 @@ def test_numbers_may_arrive_in_any_order():
 
 
 def test_a_command_of_an_unknown_session_is_refused_never_executed():
-    world, client = opened(World())
+    world, client = opened(CheckedQueue())
     world.publish(2)
     delivery = client.take()
     client.session += 1
@@ -133,7 +133,7 @@ def test_a_command_of_an_unknown_session_is_refused_never_executed():
 @pytest.mark.parametrize("released_first", [True, False])
 def test_a_release_that_races_with_a_reconnect_takes_nothing_from_the_living(released_first):
     """A connection is reset, the client is back in 5 ms; the server's release comes when it comes."""
-    world, client, other = opened(World(), 2)
+    world, client, other = opened(CheckedQueue(), 2)
     world.publish(3)
     delivery = client.take()
     old = client.attachment
@@ -149,7 +149,7 @@ def test_a_release_that_races_with_a_reconnect_takes_nothing_from_the_living(rel
 
 
 def test_what_an_older_connection_left_behind_is_refused():
-    world, client = opened(World())
+    world, client = opened(CheckedQueue())
     world.publish(3)
     delivery = client.take()
     client.attach()
@@ -165,7 +165,7 @@ def test_what_an_older_connection_left_behind_is_refused():
 
 def test_a_lost_forwarder_releases_nothing_the_visibility_does():
     """A node that forwards for a hundred clients dies: nobody releases, and nothing is stuck."""
-    world = World(visibility_timeout=10)
+    world = CheckedQueue(visibility_timeout=10)
     clients = [Client(world) for _ in range(100)]
     world.publish(100)
     for client in clients:
@@ -182,7 +182,7 @@ def test_a_lost_forwarder_releases_nothing_the_visibility_does():
 
 
 def test_a_receive_retried_after_a_release_does_not_get_what_another_consumer_has():
-    world, client, other = opened(World(), 2)
+    world, client, other = opened(CheckedQueue(), 2)
     world.publish(4)
     client.take(3, number=7)
     client.release()
@@ -193,7 +193,7 @@ def test_a_receive_retried_after_a_release_does_not_get_what_another_consumer_ha
 
 
 def test_a_command_of_an_expired_session_is_refused_never_executed():
-    world, client = opened(World(visibility_timeout=10))
+    world, client = opened(CheckedQueue(visibility_timeout=10))
     world.publish(4)
     delivery = client.take(number=9)
     client.nack(delivery, number=10)
@@ -208,7 +208,7 @@ def test_a_command_of_an_expired_session_is_refused_never_executed():
 
 def test_deliveries_lost_with_a_leader_are_sent_again():
     """Bytes never left the old leader: the client names the last delivery it saw."""
-    world, client = opened(World())
+    world, client = opened(CheckedQueue())
     world.publish(9)
     seen, lost, partly = client.take(3), client.take(3), client.take(3)
     client.ack(partly, (7, 8))
@@ -222,7 +222,7 @@ def test_deliveries_lost_with_a_leader_are_sent_again():
 
 
 def test_an_attach_may_be_repeated():
-    world, client = opened(World())
+    world, client = opened(CheckedQueue())
     world.publish(1)
     delivery = client.take()
     client.attach()
@@ -234,7 +234,7 @@ def test_an_attach_may_be_repeated():
 
 
 def test_a_release_without_goodbye_counts_against_the_oldest_message_of_each_delivery_only():
-    world, client = opened(World(delivery_limit=3))
+    world, client = opened(CheckedQueue(delivery_limit=3))
     world.publish(1_000)
     first, second = client.take(500), client.take(500)
     client.ack(first, (0, 10))
@@ -249,7 +249,7 @@ def test_a_release_without_goodbye_counts_against_the_oldest_message_of_each_del
 
 def test_a_poison_message_that_kills_its_consumer_dies_and_takes_no_innocent_along():
     """Prefetch is a hundred; each consumer dies on offset 40 and says nothing."""
-    world = World(delivery_limit=3)
+    world = CheckedQueue(delivery_limit=3)
     world.publish(100)
     handled = []
     for _ in range(50):
@@ -271,7 +271,7 @@ def test_a_poison_message_that_kills_its_consumer_dies_and_takes_no_innocent_alo
 
 
 def test_a_release_with_goodbye_counts_for_none_and_ends_the_session():
-    world, client = opened(World(delivery_limit=1))
+    world, client = opened(CheckedQueue(delivery_limit=1))
     world.publish(10)
     delivery = client.take()
     assert client.release(goodbye=True) == Released(10)
@@ -283,7 +283,7 @@ def test_a_release_with_goodbye_counts_for_none_and_ends_the_session():
 
 
 def test_a_session_released_without_goodbye_goes_on_when_its_client_is_back():
-    world, client = opened(World())
+    world, client = opened(CheckedQueue())
     world.publish(2)
     client.take()
     client.release()
@@ -295,7 +295,7 @@ def test_a_session_released_without_goodbye_goes_on_when_its_client_is_back():
 
 
 def test_an_idle_session_expires_and_one_in_use_does_not():
-    world, idle, used = opened(World(), 2)
+    world, idle, used = opened(CheckedQueue(), 2)
     hour = SESSION_EXPIRES_MICROS / SECOND
     world.tick(hour - 1)
     used.receive()
@@ -308,7 +308,7 @@ def test_an_idle_session_expires_and_one_in_use_does_not():
 
 
 def test_a_session_that_holds_something_does_not_expire_its_deliveries_do():
-    world, client = opened(World(visibility_timeout=2 * 3_600))
+    world, client = opened(CheckedQueue(visibility_timeout=2 * 3_600))
     world.publish(1)
     client.take()
     world.tick(SESSION_EXPIRES_MICROS / SECOND)
@@ -321,12 +321,12 @@ def test_a_session_that_holds_something_does_not_expire_its_deliveries_do():
 
 def test_there_are_not_more_sessions_than_the_bound(monkeypatch):
     monkeypatch.setattr("raftq.queue.consuming.session_commands.MAX_SESSIONS", 2)
-    world, *_ = opened(World(), 2)
+    world, *_ = opened(CheckedQueue(), 2)
     assert isinstance(world.apply(commands.encode_open_session()), Busy)
 
 
 def test_several_commands_of_one_entry_open_different_sessions():
-    world = World()
+    world = CheckedQueue()
     opening = commands.encode_open_session()
     meta = world.log[-1][0]._replace(index=50)
     replies = [world.machine.apply(meta._replace(position=at), opening, b"").reply for at in (0, 1)]

@@ -1,7 +1,7 @@
 """What becomes of messages that were handed out: settled, back, or dead with a reason."""
 
 import pytest
-from queue_world import DEFAULT, NOON, QUEUE, SECOND, Client, World
+from queue_world import DEFAULT, NOON, QUEUE, SECOND, CheckedQueue, Client
 
 from raftq.errors import Busy
 from raftq.queue import commands
@@ -20,7 +20,7 @@ def stale(delivery, *ranges):
 
 
 def test_acks_are_judged_message_by_message():
-    world = World()
+    world = CheckedQueue()
     world.publish(10)
     client = Client(world)
     delivery = client.take()
@@ -37,7 +37,7 @@ def partitions_of(world):
 
 
 def test_a_forged_receipt_changes_nothing():
-    world = World(partitions=2)
+    world = CheckedQueue(partitions=2)
     world.publish(4)
     world.subscribe("billing")
     client = Client(world)
@@ -59,7 +59,7 @@ def test_a_forged_receipt_changes_nothing():
 
 
 def test_many_ranges_of_many_deliveries_in_one_ack():
-    world = World()
+    world = CheckedQueue()
     world.publish(100)
     client = Client(world)
     deliveries = [client.take(10) for _ in range(10)]
@@ -72,7 +72,7 @@ def test_many_ranges_of_many_deliveries_in_one_ack():
 
 
 def test_another_session_may_settle_with_the_receipt():
-    world = World()
+    world = CheckedQueue()
     world.publish(1)
     receiver, gateway = Client(world), Client(world)
     delivery = receiver.take()
@@ -81,7 +81,7 @@ def test_another_session_may_settle_with_the_receipt():
 
 
 def test_a_nacked_message_comes_back_at_once_and_its_receipt_is_stale():
-    world = World()
+    world = CheckedQueue()
     world.publish(2)
     client = Client(world)
     delivery = client.take()
@@ -92,7 +92,7 @@ def test_a_nacked_message_comes_back_at_once_and_its_receipt_is_stale():
 
 
 def test_a_nack_with_delay_comes_back_at_its_time_never_before():
-    world = World()
+    world = CheckedQueue()
     world.publish(3)
     client = Client(world)
     delivery = client.take()
@@ -112,7 +112,7 @@ def test_a_nack_with_delay_comes_back_at_its_time_never_before():
 
 
 def test_an_expired_delivery_comes_back_and_its_receipt_is_stale():
-    world = World(visibility_timeout=10)
+    world = CheckedQueue(visibility_timeout=10)
     world.publish(3)
     client = Client(world)
     delivery = client.take()
@@ -130,7 +130,7 @@ def test_an_expired_delivery_comes_back_and_its_receipt_is_stale():
 
 
 def test_a_receipt_is_good_until_a_tick_says_otherwise():
-    world = World(visibility_timeout=10)
+    world = CheckedQueue(visibility_timeout=10)
     world.publish(1)
     client = Client(world)
     delivery = client.take()
@@ -141,7 +141,7 @@ def test_a_receipt_is_good_until_a_tick_says_otherwise():
 
 
 def test_extending_puts_off_the_deadline_and_never_shortens_it():
-    world = World(visibility_timeout=10)
+    world = CheckedQueue(visibility_timeout=10)
     world.publish(4)
     client = Client(world)
     delivery = client.take()
@@ -158,7 +158,7 @@ def test_extending_puts_off_the_deadline_and_never_shortens_it():
 
 
 def test_extending_what_is_not_held_any_more_extends_nothing():
-    world = World(visibility_timeout=10)
+    world = CheckedQueue(visibility_timeout=10)
     world.publish(4)
     client = Client(world)
     delivery = client.take()
@@ -173,7 +173,7 @@ def test_extending_what_is_not_held_any_more_extends_nothing():
 
 def test_at_the_limit_a_message_dies_with_reason_last_error_and_history():
     """Some brokers drop what fails too often, or keep it without a reason."""
-    world = World(delivery_limit=2, visibility_timeout=10)
+    world = CheckedQueue(delivery_limit=2, visibility_timeout=10)
     world.publish(3)
     client = Client(world)
     first = client.take(1)
@@ -196,7 +196,7 @@ def test_at_the_limit_a_message_dies_with_reason_last_error_and_history():
 
 
 def test_a_nack_that_does_not_count_never_kills():
-    world = World(delivery_limit=1)
+    world = CheckedQueue(delivery_limit=1)
     world.publish(1)
     client = Client(world)
     for count in range(5):
@@ -208,7 +208,7 @@ def test_a_nack_that_does_not_count_never_kills():
 
 
 def test_without_a_limit_nothing_dies_by_itself():
-    world = World(delivery_limit=None)
+    world = CheckedQueue(delivery_limit=None)
     world.publish(1)
     client = Client(world)
     for _ in range(20):
@@ -222,7 +222,7 @@ def test_without_a_limit_nothing_dies_by_itself():
 
 def test_every_death_is_told():
     """Whoever forwards dead letters looks when it is told, and not before."""
-    world = World(message_ttl=5)
+    world = CheckedQueue(message_ttl=5)
     client = Client(world)
     world.publish(2)
     delivery = client.take(1)
@@ -230,17 +230,17 @@ def test_every_death_is_told():
     assert world.effects == (DeadLettered(QUEUE, 0, DEFAULT, "expired"),)
     client.nack(delivery)
     assert world.effects == (DeadLettered(QUEUE, 0, DEFAULT, "expired"),)
-    world = World(max_messages=1, overflow="dead_letter")
+    world = CheckedQueue(max_messages=1, overflow="dead_letter")
     world.publish(1)
     world.publish(1)
     assert DeadLettered(QUEUE, 0, DEFAULT, "overflow") in world.effects
-    world = World(ordering="timestamp", reorder_window=1)
+    world = CheckedQueue(ordering="timestamp", reorder_window=1)
     world.publish(2, times=[NOON, NOON - 9 * SECOND])
     assert DeadLettered(QUEUE, 0, DEFAULT, "late") in world.effects
 
 
 def test_a_rejected_message_dies_at_once():
-    world = World()
+    world = CheckedQueue()
     world.publish(3)
     client = Client(world)
     client.nack(client.take(), (1, 2), reject=True, reason="not json", delay_us=SECOND)
@@ -252,7 +252,7 @@ def test_a_rejected_message_dies_at_once():
 
 def dead_world():
     """Offsets 0-2 rejected, 5-6 over the limit."""
-    world = World(delivery_limit=1)
+    world = CheckedQueue(delivery_limit=1)
     world.publish(8)
     client = Client(world)
     delivery = client.take()
@@ -317,7 +317,7 @@ def test_a_redriven_message_has_its_whole_limit_again_and_remembers():
 
 
 def test_a_delayed_nack_at_the_limit_dies_now():
-    world = World(delivery_limit=1)
+    world = CheckedQueue(delivery_limit=1)
     world.publish(1)
     client = Client(world)
     client.nack(client.take(), delay_us=SECOND)
@@ -325,7 +325,7 @@ def test_a_delayed_nack_at_the_limit_dies_now():
 
 
 def test_a_lowered_limit_holds_from_the_next_failure():
-    world = World(delivery_limit=5)
+    world = CheckedQueue(delivery_limit=5)
     world.publish(1)
     client = Client(world)
     for _ in range(3):
@@ -337,7 +337,7 @@ def test_a_lowered_limit_holds_from_the_next_failure():
 
 
 def test_a_partition_that_is_given_up_closes_when_its_letters_have_left():
-    world = World(visibility_timeout=10, dead_letter_queue="kept")
+    world = CheckedQueue(visibility_timeout=10, dead_letter_queue="kept")
     client = Client(world)
     world.publish(3)
     client.take(1)

@@ -7,7 +7,7 @@ passes; then one answer is changed, as a machine with a bug would have given it.
 from types import SimpleNamespace
 
 import pytest
-from queue_world import NOON, QUEUE, SECOND, Client, World
+from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client
 
 from raftq.batch import dedup_hash
 from raftq.machine import Meta
@@ -25,7 +25,7 @@ from raftq.sim.checks.queue_model import QueueModel
 from raftq.sim.checks.replication import ViolationError
 
 
-class Watched(World):
+class Watched(CheckedQueue):
     """Tells the judge, who is shown another answer where there is a `lie`."""
 
     def __init__(self, **options):

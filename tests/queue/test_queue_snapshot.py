@@ -5,7 +5,7 @@ from pathlib import Path
 import cbor2
 import pytest
 from queue_random import RandomRun, random_log
-from queue_world import NOON, QUEUE, Client, World, all_bytes, copy_of, replay
+from queue_world import NOON, QUEUE, CheckedQueue, Client, all_bytes, copy_of, replay
 
 from raftq.errors import Corrupted, UnsupportedVersion
 from raftq.machine import Meta
@@ -73,7 +73,7 @@ def test_what_is_drawn_is_the_state_as_it_was_whatever_comes_after(seed, monkeyp
 
 
 def test_a_snapshot_that_is_given_up_is_not_kept_up():
-    world = World()
+    world = CheckedQueue()
     drawn, given_up = world.machine.snapshot(), world.machine.snapshot()
     assert len(world.machine._state.open_snapshots) == 2
     del given_up
@@ -106,7 +106,7 @@ def test_a_large_state_is_drawn_in_slices():
 
 
 def test_a_restored_session_holds_its_deliveries_in_their_order():
-    world = World(partitions=2)
+    world = CheckedQueue(partitions=2)
     client = Client(world)
     for partition in (1, 0, 1, 0):
         world.publish(1, partition=partition)
@@ -115,7 +115,7 @@ def test_a_restored_session_holds_its_deliveries_in_their_order():
 
 
 def golden_world():
-    world = World(
+    world = CheckedQueue(
         partitions=2, max_messages=500, delivery_limit=2, visibility_timeout=10, labels={"a": "b"}
     )
     world.subscribe("billing", "latest")
@@ -182,7 +182,7 @@ def test_the_bytes_of_a_snapshot_never_change():
 
 def test_a_snapshot_cut_or_changed_is_refused_and_the_machine_stays_as_it_was():
     whole = all_bytes(golden_world().machine)
-    machine = World().machine
+    machine = CheckedQueue().machine
     before = machine.digest()
     for length in range(len(whole)):
         with pytest.raises(Corrupted):
@@ -202,9 +202,9 @@ def test_a_snapshot_cut_or_changed_is_refused_and_the_machine_stays_as_it_was():
 
 
 def test_equal_states_have_equal_digests_and_unequal_ones_do_not():
-    assert World().machine.digest() == World().machine.digest()
-    assert len(World().machine.digest()) == 16
-    world = World()
+    assert CheckedQueue().machine.digest() == CheckedQueue().machine.digest()
+    assert len(CheckedQueue().machine.digest()) == 16
+    world = CheckedQueue()
     seen = [world.machine.digest()]
     client = Client(world)
     seen.append(world.machine.digest())
@@ -220,7 +220,7 @@ def test_equal_states_have_equal_digests_and_unequal_ones_do_not():
 
 
 def test_an_unchanged_partition_is_not_digested_again(monkeypatch):
-    world = World(partitions=50)
+    world = CheckedQueue(partitions=50)
     world.machine.digest()
     encoded = []
     capture = snapshot.capture

@@ -1,10 +1,10 @@
-"""Queues with semantics="sqs" in the state machine. `World` checks its invariants after every command."""
+"""Queues with semantics="sqs" in the state machine. `CheckedQueue` checks its invariants after every command."""
 
 import random
 from itertools import count
 
 import pytest
-from queue_world import DEFAULT, QUEUE, SECOND, Client, World, copy_of, offsets, replay
+from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, copy_of, offsets, replay
 
 from raftq.batch import KEEPS_AGE, dedup_hash
 from raftq.errors import UnsupportedVersion
@@ -27,7 +27,7 @@ from raftq.sim.checks.queue_model import QueueModel
 DAY = 86_400
 
 
-class Sqs(World):
+class Sqs(CheckedQueue):
     """A queue with the gateway's defaults. With `model`, the simulator's checks see every command."""
 
     def __init__(self, *, level=3, model=None, **options):

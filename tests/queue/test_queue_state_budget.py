@@ -5,7 +5,7 @@ from random import Random
 import pytest
 import queue_world
 from queue_groups import Group, Transfer
-from queue_world import QUEUE, SECOND, Client, World
+from queue_world import QUEUE, SECOND, CheckedQueue, Client
 
 from raftq.batch import encode, read_header
 from raftq.errors import QueueFull, RaftqError
@@ -29,7 +29,7 @@ def _small_limit(monkeypatch):
 
 
 def world_with(partitions=1, **options):
-    world = World(partitions=partitions, configure=False)
+    world = CheckedQueue(partitions=partitions, configure=False)
     world.apply(encode_activate_level())
     world.configure(**options)
     return world

@@ -1,7 +1,7 @@
 """What an expiry or a crash counts, by feature level and kind of delivery."""
 
 import pytest
-from queue_world import Client, World, copy_of
+from queue_world import CheckedQueue, Client, copy_of
 
 from raftq.queue import commands
 from raftq.queue.commands.activate import encode_activate_level
@@ -18,7 +18,7 @@ def abandon(world, client, how):
 @pytest.mark.parametrize(("how", "dead"), [("expiry", 3), ("crash", 1)])
 @pytest.mark.parametrize(("level", "prefetch"), [(1, True), (2, False)])
 def test_level_1_and_explicit_receives_keep_their_counting(level, prefetch, how, dead):
-    world = World(delivery_limit=1)
+    world = CheckedQueue(delivery_limit=1)
     if level == 2:
         world.apply(encode_activate_level())
     world.publish(3)
@@ -30,7 +30,7 @@ def test_level_1_and_explicit_receives_keep_their_counting(level, prefetch, how,
 
 @pytest.mark.parametrize("how", ["expiry", "crash"])
 def test_only_started_messages_count_also_after_a_restore(how):
-    world = World(delivery_limit=2)
+    world = CheckedQueue(delivery_limit=2)
     world.apply(encode_activate_level())
     world.publish(3)
     for suspicions in [(), (1,), (1, 2, 1)]:
@@ -45,7 +45,7 @@ def test_only_started_messages_count_also_after_a_restore(how):
 
 
 def test_a_message_may_be_started_twice():
-    world = World(delivery_limit=1)
+    world = CheckedQueue(delivery_limit=1)
     world.apply(encode_activate_level())
     world.publish(3)
     client = Client(world)

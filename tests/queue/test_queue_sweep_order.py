@@ -4,7 +4,7 @@ from itertools import permutations
 
 import pytest
 from queue_large import HOUR, by_message, failed_world, finish, run_ticks, sweep
-from queue_world import SECOND, Client, World, copy_of
+from queue_world import SECOND, CheckedQueue, Client, copy_of
 
 from raftq.errors import Busy
 from raftq.queue.administration import operations, tick
@@ -22,7 +22,7 @@ def small_steps(monkeypatch):
 
 def holding_world(messages=24, **options):
     """A world, and a client that holds all its messages in one delivery."""
-    world = World(**options)
+    world = CheckedQueue(**options)
     world.apply(encode_activate_level(3))
     world.publish(messages)
     client = Client(world)
@@ -136,7 +136,7 @@ def test_a_purge_does_not_wait_for_a_live_delivery():
 
 @pytest.mark.parametrize("is_bounded", [False, True])
 def test_timestamp_order_delivers_nothing_while_a_redrive_advances(is_bounded):
-    world = World(ordering="timestamp", **{"max_messages": 24} if is_bounded else {})
+    world = CheckedQueue(ordering="timestamp", **{"max_messages": 24} if is_bounded else {})
     world.apply(encode_activate_level(3))
     world.publish(24, times=world.now)
     world.tick(5)

@@ -4,7 +4,7 @@ import random
 from collections import Counter
 
 import pytest
-from queue_world import QUEUE, Client, World, all_bytes, copy_of
+from queue_world import QUEUE, CheckedQueue, Client, all_bytes, copy_of
 
 from raftq.errors import Busy, Throttled, UnsupportedVersion
 from raftq.limits import PRODUCER_EXPIRES_MICROS, SECOND
@@ -22,7 +22,7 @@ def world(monkeypatch):
     monkeypatch.setattr("raftq.queue.administration.operations.MAX_PRODUCERS", 8)
     monkeypatch.setattr("raftq.queue.consuming.session_commands.MAX_SESSIONS", 8)
     monkeypatch.setattr("raftq.queue.state.tenants.MAX_NODE_PRODUCERS", 2)
-    world = World()
+    world = CheckedQueue()
     world.apply(encode_activate_level(3))
     return world
 
@@ -41,7 +41,7 @@ def opened(world, headers):
 
 
 def test_it_needs_feature_level_3():
-    world = World()
+    world = CheckedQueue()
     world.apply(encode_activate_level(2))
     assert isinstance(world.admission.admit(session(ANN), b"", 9, world.now), UnsupportedVersion)
 

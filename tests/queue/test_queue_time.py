@@ -1,16 +1,16 @@
 """Log time: nothing is early, nothing depends on the heap, and a leader change postpones once."""
 
-from queue_world import NOON, SECOND, Client, World, copy_of
+from queue_world import NOON, SECOND, CheckedQueue, Client, copy_of
 
 from raftq.queue import commands
 
 
 def test_nothing_is_due_in_an_empty_machine():
-    assert World().machine.next_deadline() is None
+    assert CheckedQueue().machine.next_deadline() is None
 
 
 def test_a_leader_change_gives_deliveries_in_flight_the_length_of_the_gap():
-    world = World(visibility_timeout=10)
+    world = CheckedQueue(visibility_timeout=10)
     world.publish(3)
     client = Client(world)
     soon = client.take(1)
@@ -29,7 +29,7 @@ def test_a_leader_change_gives_deliveries_in_flight_the_length_of_the_gap():
 
 
 def test_the_floor_is_never_longer_than_five_seconds_or_the_visibility():
-    world = World(visibility_timeout=10)
+    world = CheckedQueue(visibility_timeout=10)
     world.publish(2)
     client = Client(world)
     client.take(1)
@@ -46,7 +46,7 @@ def test_the_floor_is_never_longer_than_five_seconds_or_the_visibility():
 
 
 def test_the_floor_follows_the_visibility_of_the_last_extension():
-    world = World(visibility_timeout=10)
+    world = CheckedQueue(visibility_timeout=10)
     world.publish(1)
     client = Client(world)
     delivery = client.take()
@@ -59,7 +59,7 @@ def test_the_floor_follows_the_visibility_of_the_last_extension():
 
 def test_leader_changes_every_four_seconds_do_not_stop_expiry():
     """A flapping link moves the floor each time, but each delivery only once."""
-    world = World(visibility_timeout=10)
+    world = CheckedQueue(visibility_timeout=10)
     world.publish(1)
     Client(world).take()
     for _ in range(4):
@@ -70,7 +70,7 @@ def test_leader_changes_every_four_seconds_do_not_stop_expiry():
 
 
 def test_a_delivery_that_is_due_late_is_not_touched_by_a_leader_change():
-    world = World(visibility_timeout=60)
+    world = CheckedQueue(visibility_timeout=60)
     world.publish(1)
     Client(world).take()
     before = world.machine.digest()
@@ -81,7 +81,7 @@ def test_a_delivery_that_is_due_late_is_not_touched_by_a_leader_change():
 
 
 def test_a_change_of_leader_is_part_of_the_replicated_state():
-    world = World(visibility_timeout=3)
+    world = CheckedQueue(visibility_timeout=3)
     world.publish(1)
     Client(world).take()
     world.change_leader(2 * SECOND)
@@ -92,7 +92,7 @@ def test_a_change_of_leader_is_part_of_the_replicated_state():
 
 def test_mass_expiry_is_worked_off_in_bounded_ticks(monkeypatch):
     monkeypatch.setattr("raftq.queue.administration.compat.TICK_WORK", 50)
-    world = World(visibility_timeout=1)
+    world = CheckedQueue(visibility_timeout=1)
     client = Client(world)
     world.publish(60)
     for _ in range(60):
@@ -106,7 +106,7 @@ def test_mass_expiry_is_worked_off_in_bounded_ticks(monkeypatch):
 
 def test_pointless_deadlines_are_cleared_out(monkeypatch):
     monkeypatch.setattr("raftq.queue.structures.deadlines._CLEARED_MIN", 50)
-    world = World()
+    world = CheckedQueue()
     client = Client(world)
     world.publish(300)
     for _ in range(300):
@@ -115,7 +115,7 @@ def test_pointless_deadlines_are_cleared_out(monkeypatch):
 
 
 def test_repeated_delays_of_many_messages_do_not_pile_up_deadlines():
-    world = World(delivery_limit=None)
+    world = CheckedQueue(delivery_limit=None)
     client = Client(world)
     world.publish(200)
     delivery = client.take(200)
@@ -127,7 +127,7 @@ def test_repeated_delays_of_many_messages_do_not_pile_up_deadlines():
 
 
 def test_a_tick_before_its_time_changes_nothing():
-    world = World()
+    world = CheckedQueue()
     world.publish(3)
     Client(world).take()
     before = world.machine.digest()
@@ -138,7 +138,7 @@ def test_a_tick_before_its_time_changes_nothing():
 
 def test_no_time_has_to_pass_for_what_nobody_needs_any_more():
     """A dead letter stays, and what was settled behind it asks for no tick when it would have expired."""
-    world = World(message_ttl=10)
+    world = CheckedQueue(message_ttl=10)
     client = Client(world)
     world.publish(1)
     client.nack(client.take(), reject=True)

@@ -8,7 +8,7 @@ from types import FunctionType, ModuleType
 
 import pytest
 from queue_random import RandomRun
-from queue_world import DEFAULT, NOON, QUEUE, SECOND, Client, World, copy_of, offsets, replay
+from queue_world import DEFAULT, NOON, QUEUE, SECOND, CheckedQueue, Client, copy_of, offsets, replay
 
 from raftq.batch import encode, encode_stamp
 from raftq.errors import Busy, InvalidArgument, QueueFull, SessionExpired, TransactionAborted
@@ -44,7 +44,7 @@ def small_steps(monkeypatch):
 
 
 def world_with(**options):
-    world = World(**options)
+    world = CheckedQueue(**options)
     world.apply(encode_activate_level(3))
     return world
 
@@ -244,7 +244,7 @@ def test_the_limits_refuse_and_lose_nothing(monkeypatch):
 
 
 class Backlog:
-    """A state machine with messages of one kind, without the checks of `World`."""
+    """A state machine with messages of one kind, without the checks of `CheckedQueue`."""
 
     def __init__(self, kind):
         self.kind, self.machine, self.draw = kind, QueueMachine(), Random(1)

@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from queue_world import DEFAULT, NOON, QUEUE, SECOND, Client, World, all_bytes, copy_of
+from queue_world import DEFAULT, NOON, QUEUE, SECOND, CheckedQueue, Client, all_bytes, copy_of
 
 from raftq.batch import encode
 from raftq.machine import Admitted, Meta, one_by_one
@@ -58,7 +58,7 @@ def compare(options, entries, monkeypatch):
 
     monkeypatch.setattr("raftq.queue.machine.publish_plain", noted)
     draw = Random(str(options))
-    world = World(partitions=2, **options)
+    world = CheckedQueue(partitions=2, **options)
     client = Client(world)
     publishers = Publishers(draw)
     other = copy_of(world.machine)

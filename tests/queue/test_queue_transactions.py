@@ -4,7 +4,7 @@ from collections import Counter, deque
 from random import Random
 
 import pytest
-from queue_world import NOON, QUEUE, SECOND, Client, World, copy_of, items_of
+from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, copy_of, items_of
 
 from raftq.batch import encode, encode_stamp, read_stamp
 from raftq.errors import (
@@ -29,7 +29,7 @@ def batch(count=1, *, partition=0, queue=QUEUE, **options):
 
 @pytest.fixture
 def world():
-    return World(partitions=2, visibility_timeout=10)
+    return CheckedQueue(partitions=2, visibility_timeout=10)
 
 
 @pytest.fixture
@@ -260,7 +260,7 @@ class Late:
 
     def __init__(self, seed):
         self.random = Random(seed)
-        self.world = World(partitions=2, visibility_timeout=5, max_messages=200)
+        self.world = CheckedQueue(partitions=2, visibility_timeout=5, max_messages=200)
         self.clients = [Client(self.world) for _ in range(3)]
         self.now = NOON
         self.log = deque()

@@ -5,7 +5,17 @@ from random import Random
 
 import pytest
 from queue_filtered import partition_of, standings, subscribe
-from queue_world import DEFAULT, QUEUE, SECOND, Client, World, all_bytes, copy_of, offsets, replay
+from queue_world import (
+    DEFAULT,
+    QUEUE,
+    SECOND,
+    CheckedQueue,
+    Client,
+    all_bytes,
+    copy_of,
+    offsets,
+    replay,
+)
 
 from raftq.errors import InvalidArgument, UnsupportedVersion
 from raftq.limits import MAX_WOKEN_MESSAGES
@@ -29,7 +39,7 @@ ORDERS = [
 
 
 def new_world(level=8, **options):
-    world = World(configure=False)
+    world = CheckedQueue(configure=False)
     world.apply(encode_activate_level(level))
     world.configure(**options)
     return world

@@ -3,7 +3,7 @@
 A world is the number of each replica's state, the set of messages that were ever sent, what was ever
 decided (who led which term, what was committed), and the crashes that are left.
 
-    World(config).explore()      a Report: how many states, how many ways to go on, how deep; and, of
+    ModelChecker(config).explore()      a Report: how many states, how many ways to go on, how deep; and, of
                                  a violation, one of the shortest ways to it
 
 Rules:
@@ -118,7 +118,7 @@ def quorums(membership):
                 yield set(chosen)
 
 
-class World:
+class ModelChecker:
     """The exploration of one configuration."""
 
     def __init__(self, config):

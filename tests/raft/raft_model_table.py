@@ -9,7 +9,7 @@ import sys
 from ast import literal_eval
 from dataclasses import fields, replace
 
-from raft_model import World
+from raft_model import ModelChecker
 from raft_model_configs import LARGE, SMALL, Config
 
 BOUNDS = {field.name for field in fields(Config)} - {"name", "what", "lost"}
@@ -59,7 +59,7 @@ def main():
     print("|---|---:|---:|---:|---:|---:|---|")
     code = 0
     for config in chosen:
-        report = World(config).explore(progress=line, seconds=options.seconds)
+        report = ModelChecker(config).explore(progress=line, seconds=options.seconds)
         print("\r\033[K", end="", file=sys.stderr)
         verdict = report.violation or ("complete" if report.complete else "stopped")
         print(

@@ -7,7 +7,7 @@ model has: look which, before the number is written anew. Larger bounds: tools/e
 from dataclasses import replace
 
 import pytest
-from raft_model import World
+from raft_model import ModelChecker
 from raft_model_configs import ELECTION, PROMOTION, REMOVALS, REPLACEMENT, REPLICATION, SMALL
 
 STATES = {
@@ -30,7 +30,7 @@ EVENTFUL = {
 
 @pytest.mark.parametrize("config", SMALL, ids=lambda config: config.name)
 def test_every_state_is_sound(config):
-    world = World(config)
+    world = ModelChecker(config)
     report = world.explore()
     assert report.violation == "", report.trace
     assert report.complete
@@ -50,14 +50,14 @@ def test_every_state_is_sound(config):
 )
 def test_a_mistake_is_found_by_a_shortest_way(config, fault, promises, complaint, events):
     """What was changed in the core shows in that many events, and in no fewer."""
-    report = World(replace(config, fault=fault, promises=promises)).explore()
+    report = ModelChecker(replace(config, fault=fault, promises=promises)).explore()
     assert complaint in report.violation
     assert len(report.trace) == report.depth == events, report.trace
 
 
 def test_the_way_to_two_leaders_is_told():
     config = replace(ELECTION, slow_disks=(2,), fault="vote_unsynced", promises=False)
-    told = World(config).explore().trace
+    told = ModelChecker(config).explore().trace
     assert "2: crash" in told
     assert told[-1].startswith("1: VoteReply from 2 arrives (term 1, granted True")
 
@@ -66,7 +66,9 @@ def test_forgetting_answers_leaves_out_nothing(monkeypatch):
     """The reduction that counts most, against exploration without it: the same is reached."""
 
     def reached():
-        world = World(replace(ELECTION, slow_disks=(2,), may_campaign=(1, 2), may_crash=(2,)))
+        world = ModelChecker(
+            replace(ELECTION, slow_disks=(2,), may_campaign=(1, 2), may_crash=(2,))
+        )
         assert world.explore().complete
         views, ghosts = world.views, world.ghosts
         return {

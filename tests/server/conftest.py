@@ -1,12 +1,12 @@
 """What most tests of a whole cluster begin with; one that needs another world makes its own."""
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 
 @pytest.fixture(scope="module")
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         yield world
         assert world.failures == []
 

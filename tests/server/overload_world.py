@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
 
-from support.server_world import CLIENT_PORT, SECOND, World
+from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
@@ -54,7 +54,7 @@ class Tally:
             assert outcome == "unknown" or (number in stored) == (outcome == "stored"), number
 
 
-class OverloadWorld(World):
+class OverloadWorld(ServerCluster):
     """Three nodes with the queue "q"."""
 
     def __init__(self, **config):

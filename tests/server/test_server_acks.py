@@ -1,7 +1,7 @@
 """What an acknowledgement means: a quorum's holds, a leader's may be lost with the leader."""
 
 import pytest
-from support.server_world import CLIENT_PORT, NAMES, World, read_bodies
+from support.server_world import CLIENT_PORT, NAMES, ServerCluster, read_bodies
 
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueFull
@@ -20,7 +20,7 @@ WEAKER = pytest.mark.parametrize("acks", [ACKS_NONE, ACKS_LEADER])
 
 @pytest.fixture
 def world():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         yield world
 
 
@@ -167,7 +167,7 @@ def test_what_was_lost_is_no_reason_for_its_producer_to_stop(world):
 
 def test_who_cannot_be_answered_keeps_no_answer_from_the_others():
     """Answers of one pass leave together: here the first of three cannot be written."""
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         leader = world.leader(1)
         clients = [world.connect(leader) for _ in range(3)]
         queue = clients[0].create("q")

@@ -7,7 +7,7 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from support.server_world import CLIENT_PORT, NAMES, SECOND, World
+from support.server_world import CLIENT_PORT, NAMES, SECOND, ServerCluster
 from support.waiting import until_async
 
 from raftq.client.client import AsyncClient
@@ -22,7 +22,7 @@ ERROR = "ConnectionError: \x1b[2J mail is down"
 
 @pytest.fixture
 def world():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         yield world
         assert world.failures == []
 

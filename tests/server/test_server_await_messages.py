@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 from support.secured_world import SecuredWorld
-from support.server_world import World
+from support.server_world import ServerCluster
 
 import raftq
 from raftq.client.waiting import WAIT_SECONDS, MessageWaits
@@ -22,7 +22,7 @@ from raftq.wire.frames import FrameKind
 
 @pytest.fixture(scope="module")
 def world():
-    with World(groups=2) as world:
+    with ServerCluster(groups=2) as world:
         yield world
         assert world.failures == []
 
@@ -141,7 +141,7 @@ def test_a_wait_follows_the_leadership(fault):
         await state_within(4, task)
         assert (task.result().reason, held(world)) == ("expired", 0)
 
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         world.carry_out(scenario)
 
 
@@ -307,7 +307,7 @@ def test_the_commit_that_ends_a_wait_confirms_the_leadership(world, monkeypatch)
 
 @pytest.mark.parametrize("is_finished", [False, True])
 def test_a_leader_that_is_cut_off_reports_no_ending(is_finished):
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         queue = world.connect().create("q", partitions=1)
         number = queue["partitions"][0]["group"]
         leader = world.leader(number)
@@ -328,7 +328,7 @@ def test_a_deposed_leader_reports_no_death_from_before_a_redrive(monkeypatch):
     """It applies its successor's first append before it notices that it no longer leads."""
     # The old leader is as patient with its followers as on a very slow network.
     monkeypatch.setattr(replication, "has_active_quorum", lambda *_: True)
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         queue = world.connect().create("q", partitions=1)
         number = queue["partitions"][0]["group"]
         old = world.leader(number)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import pairwise
 
 import pytest
-from support.server_world import SECOND, World
+from support.server_world import SECOND, ServerCluster
 
 from raftq.host.background import BackgroundAllowance
 from raftq.host.snapshots.kept_files import KeptFileMaintainer
@@ -46,7 +46,7 @@ class EndlessJob:
 
 @pytest.fixture
 def world():
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         yield world
 
 
@@ -130,7 +130,7 @@ def copy_steps(monkeypatch):
 
 
 def test_one_group_copies_at_a_time_among_hundreds_of_jobs(copy_steps):
-    with World("n1", groups=3, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=3, tuning=TUNING) as world:
         world.carry_out(lambda client: client.create_queue("log"))
         crowd(world, jobs=500)
         steps = copy_steps()
@@ -140,7 +140,7 @@ def test_one_group_copies_at_a_time_among_hundreds_of_jobs(copy_steps):
 
 def test_copying_hurries_on_a_disk_that_is_short_of_space(copy_steps):
     tuning = replace(TUNING, sizes=replace(TUNING.sizes, pressed_bytes=2**60))
-    with World("n1", groups=1, tuning=tuning) as world:
+    with ServerCluster("n1", groups=1, tuning=tuning) as world:
         world.carry_out(lambda client: client.create_queue("log"))
         crowd(world)
         steps = copy_steps()
@@ -168,7 +168,7 @@ def test_compaction_and_keep_last_keep_up_with_constant_writes_among_other_jobs(
 
     draw = random.Random(1)
     first_indexes, last_indexes = [], []
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(scenario)
     # No entry stays in the log for more than six of the sixteen seconds.
     assert all(first > last for first, last in zip(first_indexes[6:], last_indexes, strict=False))
@@ -190,7 +190,7 @@ def test_erasure_meets_its_deadline_among_other_jobs_by_hurrying(monkeypatch, hu
     if not hurries:
         monkeypatch.setattr(BackgroundAllowance, "hurry", lambda _: None)
     tuning = replace(TUNING, erase_within_micros=period_seconds * SECOND)
-    with World("n1", groups=1, tuning=tuning) as world:
+    with ServerCluster("n1", groups=1, tuning=tuning) as world:
         world.carry_out(scenario)
         disk = world.machines["n1"].disk
         stored = b"".join(disk.contents(path) for path in disk.paths())

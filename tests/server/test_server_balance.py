@@ -8,7 +8,7 @@ import asyncio
 from collections import Counter
 
 import pytest
-from support.server_world import NAMES, SECOND, World
+from support.server_world import NAMES, SECOND, ServerCluster
 
 from raftq.host.tuning import Tuning
 from raftq.limits import DISK_RESERVE_BYTES, MIB
@@ -20,7 +20,7 @@ CALM = 2.0
 
 @pytest.fixture
 def world():
-    with World(groups=6, tuning=Tuning(calm_micros=int(CALM * SECOND))) as world:
+    with ServerCluster(groups=6, tuning=Tuning(calm_micros=int(CALM * SECOND))) as world:
         yield world
         assert world.failures == []
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from relay_world import Caller
-from support.server_world import World, bodies_of, read_bodies
+from support.server_world import ServerCluster, bodies_of, read_bodies
 
 from raftq import batch
 from raftq.errors import Busy, InvalidArgument
@@ -92,13 +92,13 @@ class Scene:
 
 @pytest.fixture
 def one():
-    with World("n1", buffer_bytes=BUDGET) as world:
+    with ServerCluster("n1", buffer_bytes=BUDGET) as world:
         yield Scene(world)
 
 
 @pytest.fixture
 def three():
-    with World(groups=1, buffer_bytes=BUDGET) as world:
+    with ServerCluster(groups=1, buffer_bytes=BUDGET) as world:
         yield Scene(world)
 
 
@@ -142,7 +142,7 @@ def test_one_message_for_many_waiting_consumers_and_readers_stays_within_the_bud
 
 
 def test_without_a_shortage_a_receive_gets_all_that_it_asks_for():
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         scene = Scene(world)
         scene.fill()
         client, session = scene.consumer()
@@ -243,7 +243,7 @@ def test_forwarded_reads_that_may_wait_reserve_for_responses_of_any_size(three):
 
 
 def test_a_receive_does_not_hold_messages_of_one_group_while_another_has_no_memory():
-    with World(groups=2, buffer_bytes=BUDGET) as world:
+    with ServerCluster(groups=2, buffer_bytes=BUDGET) as world:
         for group, name in {1: "n1", 2: "n2"}.items():
             while (leader := world.leader(group)) != name:
                 world.group(leader, group).transfer(name)
@@ -309,7 +309,7 @@ def test_receives_in_line_are_redirected_when_their_leader_steps_down(three):
 
 
 def test_a_message_larger_than_the_budget_is_sent_and_received_alone():
-    with World(groups=1, buffer_bytes=1 * MIB) as world:
+    with ServerCluster(groups=1, buffer_bytes=1 * MIB) as world:
         scene = Scene(world, max_message_bytes=2 * MIB)
         body = b"x" * (2 * MIB)
         client, session = scene.consumer(scene.follower)
@@ -320,7 +320,7 @@ def test_a_message_larger_than_the_budget_is_sent_and_received_alone():
 
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_leases_stay_within_the_budget(through):
-    with World(groups=1, buffer_bytes=BUDGET) as world:
+    with ServerCluster(groups=1, buffer_bytes=BUDGET) as world:
         scene = Scene(world, messages=24)
         scene.fill()
         fields = {"group": scene.group, "queue": scene.queue["id"], "subscription": "default"}
@@ -344,7 +344,7 @@ def test_leases_stay_within_the_budget(through):
 
 
 def test_two_nodes_that_forward_to_each_other_do_not_wait_for_each_other():
-    with World(groups=3, buffer_bytes=1 * MIB) as world:
+    with ServerCluster(groups=3, buffer_bytes=1 * MIB) as world:
         admin = world.connect()
         queue = admin.create("images", partitions=3)
         for partition in range(3):
@@ -377,7 +377,7 @@ def test_library_consumers_drain_a_backlog_once_and_in_order_under_a_shortage():
             assert [message.body for message in messages] == bodies
             assert {message.delivery_count for message in messages} == {1}
 
-    with World("n1", buffer_bytes=1 * MIB) as world:
+    with ServerCluster("n1", buffer_bytes=1 * MIB) as world:
         world.carry_out(scenario)
 
 
@@ -432,7 +432,7 @@ def test_a_lease_whose_caller_has_given_up_leaves_the_line(three, through):
 
 
 def test_a_cancelled_receive_leaves_the_line_of_the_group_that_its_partition_moved_to():
-    with World() as world:
+    with ServerCluster() as world:
         caller = Caller(world.connect(), "q")
         caller.move(caller.other)
         caller.publish(b"moved")
@@ -452,7 +452,7 @@ def test_a_cancelled_receive_leaves_the_line_of_the_group_that_its_partition_mov
 
 
 def test_a_forwarded_ack_passes_the_large_sends_of_its_own_client():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         scene = Scene(world)
         client, session = scene.consumer(scene.follower)
         client.publish(scene.queue, [b"small"])
@@ -476,7 +476,7 @@ def test_acks_of_many_leases_are_served_while_sends_fill_the_memory(one):
 
 
 def test_a_forwarded_read_reserves_no_more_than_a_link_carries_at_once():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         scene = Scene(world, messages=1)
         scene.fill()
         heard, used = scene.ask_read(world.connect(scene.follower)), []
@@ -499,7 +499,7 @@ def test_a_page_of_dead_letters_is_not_read_from_every_partition(monkeypatch):
         assert [each.partition for each in letters] == list(range(40))
 
     monkeypatch.setattr(group_operations, "dead_letter_reply", noted)
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         admin = world.connect()
         queue = admin.create("jobs", partitions=40, delivery_limit=1)
         for partition in range(40):
@@ -540,7 +540,7 @@ def test_a_quiet_queue_does_not_wait_for_slow_clients(slow_at, quiet_at, message
             ]
         assert scene.buffers(getattr(scene, slow_at)).responses.waiting
 
-    with World(groups=1, buffer_bytes=2 * BUDGET) as world:
+    with ServerCluster(groups=1, buffer_bytes=2 * BUDGET) as world:
         scene = Scene(world, max_message_bytes=4 * MIB)
         scene.bodies = [bytes(message_bytes)] * max(MESSAGE // message_bytes, 1)
         scene.fill()

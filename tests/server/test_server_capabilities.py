@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from random import Random
 
 import pytest
-from support.server_world import SECOND, World
+from support.server_world import SECOND, ServerCluster
 
 from raftq.errors import OffsetOutOfRange, StaleReceipt
 from raftq.host.tuning import Tuning
@@ -15,7 +15,7 @@ from raftq.host.tuning import Tuning
 
 @pytest.fixture(scope="module")
 def world():
-    with World(tuning=Tuning(expire_micros=500_000)) as world:
+    with ServerCluster(tuning=Tuning(expire_micros=500_000)) as world:
         yield world
         assert world.failures == []
 

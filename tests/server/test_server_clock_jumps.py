@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from support.server_world import SECOND, World
+from support.server_world import SECOND, ServerCluster
 
 from raftq.host.tuning import Tuning
 
@@ -79,7 +79,7 @@ def assert_timers_are_on_time(world, queue="timers"):
 @SIZES
 @pytest.mark.parametrize("during", ["idle", "writes", "new leader", "restart"])
 def test_a_brief_jump_expires_nothing(names, during):
-    with World(*names, groups=1, tuning=TUNING) as world:
+    with ServerCluster(*names, groups=1, tuning=TUNING) as world:
         send_backlog(world)
         jump(world, DAY)
         if during == "writes":
@@ -109,7 +109,7 @@ def assert_a_delay_is_on_time(world):
 
 @SIZES
 def test_a_lasting_jump_takes_effect_after_the_period(names):
-    with World(*names, groups=1, tuning=TUNING) as world:
+    with ServerCluster(*names, groups=1, tuning=TUNING) as world:
         send_backlog(world)
         before = leader(world).raft.log_time()
         jump(world, DAY)
@@ -122,7 +122,7 @@ def test_a_lasting_jump_takes_effect_after_the_period(names):
 
 @pytest.mark.parametrize("reboot", [False, True])
 def test_downtime_counts_at_once(reboot):
-    with World(groups=1, tuning=TUNING) as world:
+    with ServerCluster(groups=1, tuning=TUNING) as world:
         send_backlog(world)
         restart(world, down=DAY, reboot=reboot)
         assert_ready(world, b"delayed")
@@ -131,7 +131,9 @@ def test_downtime_counts_at_once(reboot):
 @pytest.fixture
 def ahead(request):
     """A cluster whose log is a day ahead: its machines booted with wrong clocks."""
-    with World(*getattr(request, "param", ()), groups=1, tuning=TUNING, start=False) as world:
+    with ServerCluster(
+        *getattr(request, "param", ()), groups=1, tuning=TUNING, start=False
+    ) as world:
         jump(world, DAY)
         world.start()
         send_backlog(world)
@@ -188,7 +190,7 @@ def test_an_idle_log_that_is_ahead_keeps_the_time_that_passed(ahead, event):
 
 @SIZES
 def test_clocks_set_back_for_good_stop_no_timer(names):
-    with World(*names, groups=1, tuning=TUNING) as world:
+    with ServerCluster(*names, groups=1, tuning=TUNING) as world:
         send_backlog(world)
         jump(world, -DAY)
         assert_a_delay_is_on_time(world)
@@ -201,7 +203,7 @@ def test_clocks_set_back_for_good_stop_no_timer(names):
 
 
 def test_deliver_at_is_on_time_when_only_the_nodes_clocks_are_behind():
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         send_backlog(world)
         world.machines["n1"].clock.jump_wall(-DAY * SECOND)
         assert_timers_are_on_time(world, "unconfirmed")

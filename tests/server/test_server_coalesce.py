@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from support.server_world import QUIET, World, read_bodies
+from support.server_world import QUIET, ServerCluster, read_bodies
 
 from raftq.errors import (
     InvalidArgument,
@@ -41,7 +41,7 @@ def companies(monkeypatch):
 
 @pytest.fixture
 def world(companies):
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         yield world
         assert world.failures == []
 

@@ -2,14 +2,14 @@
 
 from dataclasses import replace
 
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.errors import Busy
 from raftq.server.connection_limit import connection_limit
 
 
 def test_excess_connections_are_refused_until_others_close():
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         wire = world.connect()
         queue = wire.create("jobs")
         context = world.nodes["n1"].context

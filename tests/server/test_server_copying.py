@@ -3,7 +3,7 @@
 from struct import Struct
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 from xxhash import xxh3_64_intdigest
 
 from raftq.raft import Membership
@@ -23,7 +23,7 @@ SOURCE, TARGET = "group-7", "group-7.copy"
 
 @pytest.fixture
 def offline():
-    with World("n1", start=False) as world:
+    with ServerCluster("n1", start=False) as world:
         yield Offline(world, *world.machines["n1"].start())
 
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from support.secured_world import SecuredWorld
-from support.server_world import NAMES, World
+from support.server_world import NAMES, ServerCluster
 
 from raftq.errors import Busy
 from raftq.limits import SECOND
@@ -73,7 +73,7 @@ def test_only_new_queues_wait_and_only_beside_steady_traffic(waits, pause, is_st
         await create_many(client, "after")
         assert waits[-2:] == [0, 0]
 
-    with World() as world:
+    with ServerCluster() as world:
         world.carry_out(scenario)
 
 
@@ -105,7 +105,7 @@ def test_a_create_survives_a_new_leader_while_it_waits(monkeypatch):
         assert [queue.name for queue in await client.list_queues()] == ["late"]
 
     monkeypatch.setattr(CreatePacer, "reserve", lambda *_: WAIT_MICROS_MAX)
-    with World() as world:
+    with ServerCluster() as world:
         leader, other = world.group(world.leader(0), 0), min({*NAMES} - {world.leader(0)})
         world.carry_out(scenario)
 
@@ -120,7 +120,7 @@ def test_members_are_not_reconciled_for_each_new_queue(monkeypatch):
         assert 1 <= len(passes) <= (clock() - begin) / 0.1 + 1 < 10
 
     passes, follow = [], MembershipController.follow
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.run(2)
         monkeypatch.setattr(
             MembershipController, "follow", lambda *args: passes.append(1) or follow(*args)
@@ -138,7 +138,7 @@ def test_failing_partition_work_does_not_postpone_the_full_pass(monkeypatch):
         await asyncio.gather(*creating)
 
     passes, follow = [], MembershipController.follow
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.run(2)
         monkeypatch.setattr(Reconciler, "_propose", lambda *args: args[-1](Busy("refused")))
         monkeypatch.setattr(

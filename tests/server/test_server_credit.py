@@ -1,7 +1,7 @@
 """Credit on the leader: which entry holds the DELIVER, who is served, and who is notified."""
 
 import pytest
-from support.server_world import World, bodies_of
+from support.server_world import ServerCluster, bodies_of
 
 from raftq.wire import requests
 from raftq.wire.frames import FrameKind, encode_frame
@@ -11,7 +11,7 @@ LONG = 20_000_000
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         yield world
         assert world.failures == []
 

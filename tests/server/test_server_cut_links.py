@@ -7,7 +7,7 @@ from itertools import combinations, pairwise, permutations, product
 
 import pytest
 from support.secured_world import SecuredWorld
-from support.server_world import NAMES, SECOND, World, read_bodies
+from support.server_world import NAMES, SECOND, ServerCluster, read_bodies
 from support.small_segments import SMALL
 
 from raftq.embedded.readiness import not_ready
@@ -104,7 +104,7 @@ def test_everything_works_through_every_node_within_five_seconds(shape, user):
 
 @pytest.fixture
 def world():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         world.run(2)
         yield world
         assert world.failures == []
@@ -170,7 +170,7 @@ def test_a_node_is_not_removed_while_it_alone_connects_others(unreachable):
     def is_removed():
         return world.nodes["n1"].host.identity.member("n3") is None
 
-    with World(*NAMES, "n4", groups=1) as world:
+    with ServerCluster(*NAMES, "n4", groups=1) as world:
         world.run(2)
         world.fabric.partition(unreachable, ["n4"])
         world.run(3)
@@ -187,7 +187,7 @@ def test_a_node_is_not_removed_while_it_alone_connects_others(unreachable):
 
 
 def test_another_node_takes_over_a_tunnel():
-    with World(*FIVE, groups=1) as world:
+    with ServerCluster(*FIVE, groups=1) as world:
         world.run(2)
         first, tunnel = cut(world, "n1", "n2"), link(world, "n1", "n2")
         world.isolate(first)
@@ -208,7 +208,7 @@ def test_a_tunnel_carries_more_than_its_window(world):
 
 
 def test_a_snapshot_passes_through_a_tunnel():
-    with World(groups=1, tuning=replace(SMALL, snapshot_entries=10)) as world:
+    with ServerCluster(groups=1, tuning=replace(SMALL, snapshot_entries=10)) as world:
         world.run(2)
         leader = world.leader(1)
         far = next(name for name in NAMES if name != leader)

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq import levels
 from raftq.limits import FEATURE_LEVEL, LOG_LEVEL
@@ -14,7 +14,7 @@ from raftq.server.subscriptions import copies
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         nodes = world.nodes.values()
         world.until(lambda: all(node.host.identity.level == FEATURE_LEVEL for node in nodes))
         yield world

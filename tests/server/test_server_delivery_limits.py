@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 import raftq
 from raftq.server.admin import keys, queues
@@ -14,7 +14,7 @@ STILL_SECONDS = 7
 
 @pytest.fixture(scope="module")
 def world():
-    with World(groups=2) as world:
+    with ServerCluster(groups=2) as world:
         yield world
         assert world.failures == []
 

@@ -6,7 +6,7 @@ Method: whole nodes on simulated machines, real clients, and a record of what no
 import asyncio
 
 import pytest
-from support.server_world import NAMES, World
+from support.server_world import NAMES, ServerCluster
 
 from raftq.ids import METADATA_GROUP
 from raftq.server.routing.router import Router
@@ -24,7 +24,7 @@ DISTANT = Latency(micros_min=3_000, micros_max=4_000, spike_one_in=1_000_000_000
 
 @pytest.fixture
 def world():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         yield world
         assert world.failures == []
 
@@ -103,7 +103,7 @@ def test_clients_follow_a_leadership_that_is_handed_over(world, passed_on, work)
 
 def test_in_a_larger_cluster_clients_learn_every_leader_from_any_node(passed_on):
     names = tuple(f"n{number}" for number in range(1, 6))
-    with World(*names, groups=5) as world:
+    with ServerCluster(*names, groups=5) as world:
         world.fabric.set_latency(DISTANT)
         queue = world.connect("n1").create("q", partitions=5)
         groups = [each["group"] for each in queue["partitions"]]

@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 
 from scraping import Scraper
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.queue.machine import QueueMachine
 
@@ -64,7 +64,7 @@ def counted(world):
 
 
 def test_drops_are_counted_by_reason_and_survive_failovers_and_snapshots():
-    with World(groups=2) as world:
+    with ServerCluster(groups=2) as world:
         world.carry_out(drop_in_every_way)
         assert counted(world) == EXPECTED
         for group in (1, 2):
@@ -86,7 +86,7 @@ def test_filtered_messages_are_no_drops_and_have_no_depth_or_age():
         await client.unsubscribe("orders", "default")
         await client.send_many("orders", [b"x"] * 7)
 
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         world.carry_out(send_unwanted)
         world.kill(world.leader(1))
         world.run(60)

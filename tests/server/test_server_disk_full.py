@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from support.server_world import NAMES, World, read_bodies
+from support.server_world import NAMES, ServerCluster, read_bodies
 
 from raftq.embedded.readiness import not_ready
 from raftq.errors import StorageFull
@@ -32,7 +32,7 @@ def drain(wire, queue):
     ("names", "how"), [(NAMES[:1], "drain"), (NAMES[:1], "purge"), (NAMES, "delete")]
 )
 def test_space_returns_when_the_backlog_is_gone(names, how):
-    with World(*names, groups=1, tuning=SMALL) as world:
+    with ServerCluster(*names, groups=1, tuning=SMALL) as world:
         wire = world.connect(world.leader(1))
         jobs, other = wire.create("jobs"), wire.create("other")
         wire.publish(other, [b"kept"])
@@ -59,7 +59,7 @@ def test_space_returns_when_the_backlog_is_gone(names, how):
 
 
 def test_a_full_follower_compacts_an_idle_log_with_a_bounded_number_of_ticks():
-    with World(groups=1, tuning=SMALL) as world:
+    with ServerCluster(groups=1, tuning=SMALL) as world:
         leader = world.leader(1)
         wire = world.connect(leader)
         jobs = wire.create("jobs")
@@ -78,7 +78,7 @@ def test_a_full_follower_compacts_an_idle_log_with_a_bounded_number_of_ticks():
 
 
 def test_a_follower_outlasts_a_disk_with_no_byte_left():
-    with World(groups=1, tuning=replace(SMALL, snapshot_entries=10)) as world:
+    with ServerCluster(groups=1, tuning=replace(SMALL, snapshot_entries=10)) as world:
         leader = world.leader(1)
         wire = world.connect(leader)
         jobs = wire.create("jobs")

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from support.server_world import World, bodies_of
+from support.server_world import ServerCluster, bodies_of
 
 from raftq.errors import ConnectionFailed
 from raftq.jobs.core.settings import Settings
@@ -18,7 +18,7 @@ JOBS = 20
 
 @pytest.fixture
 def world(request):
-    with World(*getattr(request, "param", ())) as world:
+    with ServerCluster(*getattr(request, "param", ())) as world:
         yield world
         assert world.failures == []
 
@@ -134,7 +134,7 @@ def test_a_queue_with_other_options_is_answered_after_applying(world):
 @pytest.mark.parametrize(("partitions", "workers"), [(1, 1), (1, 5), (6, 20)])
 @pytest.mark.parametrize("priorities", [1, 3])
 def test_jobs_for_waiting_workers_are_answered_early(partitions, workers, priorities):
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         site = Site(world, partitions=partitions, priorities=priorities)
         handled = []
 

@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 
 import pytest
-from support.server_world import NAMES, World
+from support.server_world import NAMES, ServerCluster
 
 from raftq.host.group import Group
 from raftq.host.tuning import Tuning
@@ -13,7 +13,7 @@ from raftq.storage.group_log import GroupLog
 
 @pytest.fixture
 def world():
-    with World(groups=1, tuning=Tuning(snapshot_apply_cost=500)) as world:
+    with ServerCluster(groups=1, tuning=Tuning(snapshot_apply_cost=500)) as world:
         world.led = world.group(world.leader(1), 1)
         yield world
 

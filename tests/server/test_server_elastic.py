@@ -7,7 +7,7 @@ again; keys never move, and nothing is lost, doubled or refused meanwhile.
 import asyncio
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.errors import InvalidArgument
 from raftq.host.tuning import Tuning
@@ -23,7 +23,7 @@ KEYS = [b"a", b"b", b"c", b"d", b"e", b"f"]
 
 @pytest.fixture
 def run():
-    with World(tuning=Tuning(partition_bytes=PER_PARTITION * MESSAGE_BYTES)) as world:
+    with ServerCluster(tuning=Tuning(partition_bytes=PER_PARTITION * MESSAGE_BYTES)) as world:
         yield world.carry_out
         assert world.failures == []
 

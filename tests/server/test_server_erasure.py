@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from support.server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
-from support.server_world import NAMES, SECOND, SHORT_LOGS, World
+from support.server_world import NAMES, SECOND, SHORT_LOGS, ServerCluster
 from support.standby_world import Sites, sync
 from support.waiting import until_async
 
@@ -107,13 +107,13 @@ def last_indexes(world):
 
 @pytest.fixture
 def world():
-    with World(groups=1, tuning=ERASING) as world:
+    with ServerCluster(groups=1, tuning=ERASING) as world:
         yield world
 
 
 @pytest.fixture
 def single():
-    with World("n1", tuning=ERASING) as world:
+    with ServerCluster("n1", tuning=ERASING) as world:
         yield world
 
 
@@ -286,7 +286,7 @@ def test_a_queue_that_a_replica_has_not_applied_yet_is_not_taken_for_deleted(sin
 
 
 def test_erased_before_is_wall_clock_time_in_a_log_that_is_ahead():
-    with World("n1", tuning=ERASING) as world:
+    with ServerCluster("n1", tuning=ERASING) as world:
         send_secret(world)
         for machine in world.machines.values():
             machine.clock.jump_wall(-3_600 * SECOND)
@@ -312,7 +312,7 @@ def test_a_standby_site_erases_too():
 
 @pytest.fixture
 def three_groups():
-    with World("n1", groups=3, tuning=ERASING) as world:
+    with ServerCluster("n1", groups=3, tuning=ERASING) as world:
         yield world
 
 
@@ -400,7 +400,7 @@ def test_a_round_follows_the_end_of_a_move_at_once():
         await finished(client, number)
 
     hourly = replace(ERASING, erase_within_micros=3_600 * SECOND)
-    with World("n1", groups=3, tuning=hourly) as world:
+    with ServerCluster("n1", groups=3, tuning=hourly) as world:
         send_secret(world, audit_retention=3_600)
         world.carry_out(slow_move)
         world.run(5)
@@ -598,7 +598,7 @@ def test_erasure_ends_and_keeps_live_messages_after_packing_crashes_and_lost_rep
             replica.raft.membership.voters == voters for replica in replicas
         )
 
-    with World(groups=1, seed=seed, tuning=tuning) as world:
+    with ServerCluster(groups=1, seed=seed, tuning=tuning) as world:
         world.carry_out(lambda client: client.create_queue("q", audit_retention=seed % 3))
         for _ in range(6):
             victim = draw.choice(NAMES)
@@ -696,7 +696,7 @@ def test_the_flag_of_one_node_holds_for_its_groups_until_that_node_drops_it():
     def periods():
         return {world.group(name, 1).machine.erase_within_us for name in world.nodes}
 
-    with World(groups=1, start=False) as world:
+    with ServerCluster(groups=1, start=False) as world:
         world.start("n1", "n2")
         world.tuning = ERASING
         world.start("n3")
@@ -721,7 +721,7 @@ def test_a_cluster_below_its_feature_level_says_so():
         (partition,) = (await client.describe_queue("q")).partitions
         assert "needs feature level 6" in partition.erasure_blocker
 
-    with World("n1", tuning=ERASING, max_feature_level=5) as world:
+    with ServerCluster("n1", tuning=ERASING, max_feature_level=5) as world:
         world.carry_out(scenario)
         assert world.group("n1", 1).machine.erase_within_us == 0
 

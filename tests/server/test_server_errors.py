@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from support.server_world import NAMES, World
+from support.server_world import NAMES, ServerCluster
 
 from raftq.errors import InvalidArgument, MessageTooLarge, NoQuorum, QueueFull, QueueNotFound
 from raftq.server import metadata_view
@@ -25,7 +25,7 @@ def test_without_a_majority_questions_end_as_sends_do(pause):
             with pytest.raises(NoQuorum, match="bring nodes back"):
                 await ask("q")
 
-    with World() as world:
+    with ServerCluster() as world:
         world.connect().create("q", partitions=3)
         world.kill("n2")
         world.kill("n3")
@@ -49,7 +49,7 @@ def test_queues_are_named_by_their_names():
         await says(QueueFull, client.send("small", b"3"))
         await says(InvalidArgument, client.purge_queue("small", subscription="missing"))
 
-    with World() as world:
+    with ServerCluster() as world:
         queue = world.connect().create("small", max_messages=2, max_message_bytes=10)
         world.carry_out(scenario, timeout=1.0)
         for name in NAMES:
@@ -67,7 +67,7 @@ def test_queues_are_named_by_their_names():
 
 def test_names_of_deleted_queues_are_not_kept_for_ever(monkeypatch):
     monkeypatch.setattr(metadata_view, "DELETED_NAMES_MAX", 2)
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         client = world.connect()
         numbers = [client.create(f"q{number}")["id"] for number in range(4)]
         for number in range(4):
@@ -95,7 +95,7 @@ def test_all_who_wait_for_room_hear_that_there_is_none(monkeypatch, timers_early
         errors = await asyncio.gather(*waiting, return_exceptions=True)
         assert {(type(error), error.outcome) for error in errors} == {(QueueFull, "not_applied")}
 
-    with World() as world:
+    with ServerCluster() as world:
         world.connect().create("full", max_messages=1)
         world.carry_out(scenario, timeout=3.0)
 
@@ -118,6 +118,6 @@ def test_batches_become_smaller_where_limits_do():
         assert [receipt.offset for receipt in await send_all()] == list(range(1, 21))
         draining.cancel()
 
-    with World() as world:
+    with ServerCluster() as world:
         world.connect().create("q", partitions=1)
         world.carry_out(scenario, timeout=2.0)

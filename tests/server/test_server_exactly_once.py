@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from support.server_world import CLIENT_PORT, NAMES, World
+from support.server_world import CLIENT_PORT, NAMES, ServerCluster
 
 from raftq.client.client import AsyncClient
 from raftq.errors import TransactionAborted
@@ -65,7 +65,7 @@ class Pipeline:
 @pytest.mark.parametrize("power", [False, True], ids=["kill", "power loss"])
 def test_the_leader_is_lost_at_every_point_of_a_commit(power):
     """Goal: at no instant is half of a transaction kept. Method: the same commit, cut later each time."""
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         pipeline = Pipeline(world)
         expected = []
         for after in range(0, COMMIT_MICROS, 65):
@@ -94,7 +94,7 @@ def test_the_leader_is_lost_at_every_point_of_a_commit(power):
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.end_to_end
 def test_a_pipeline_under_kills_moves_every_message_once(seed):
-    with World(seed=seed) as world:
+    with ServerCluster(seed=seed) as world:
         pipeline = Pipeline(world, partitions=3, visibility_timeout=1.0, delivery_limit=None)
         bodies = [b"%d" % number for number in range(200)]
         workers = [pipeline.begin(pipeline.work()) for _ in range(4)]

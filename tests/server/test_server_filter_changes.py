@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 from support.recovery_world import Disaster
 from support.server_moves import finished, held_at_fence, start_move
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.client import client as client_module
 from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError, UnsupportedVersion
@@ -19,7 +19,7 @@ from raftq.wire import operations as ops
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         yield world
         assert world.failures == []
 
@@ -167,7 +167,7 @@ def test_a_change_needs_level_8():
         with pytest.raises(UnsupportedVersion, match="needs feature level 8"):
             await change(client, "b")
 
-    with World(max_feature_level=7) as world:
+    with ServerCluster(max_feature_level=7) as world:
         world.carry_out(scenario)
 
 
@@ -261,7 +261,9 @@ def test_leaders_stop_comparing_filters_that_agree(monkeypatch):
         await asyncio.sleep(10)
         assert await drain(client) == "b" * 6
 
-    with World("n1", groups=3) as world:  # With more nodes, new leaders would compare them again.
+    with ServerCluster(
+        "n1", groups=3
+    ) as world:  # With more nodes, new leaders would compare them again.
         world.carry_out(scenario)
 
 

@@ -4,7 +4,7 @@ import random
 import sys
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq import batch
 from raftq.server.handlers import delivered_batches
@@ -16,7 +16,7 @@ KEY = bytes(range(32))
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         yield world
         assert world.failures == []
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from support.recovery_world import Disaster
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.client.producing import outgoing
 from raftq.client.transport import pool
@@ -32,7 +32,7 @@ WANTED = set(KEYS[::3])
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         yield world
         assert world.failures == []
 
@@ -120,7 +120,7 @@ def test_a_filter_needs_level_7():
             await client.consumer("q", subscription="billing", filter=PAID).open()
         assert list((await client.describe_queue("q")).subscriptions) == ["default"]
 
-    with World(max_feature_level=6) as world:
+    with ServerCluster(max_feature_level=6) as world:
         world.carry_out(scenario)
 
 

@@ -5,7 +5,7 @@ from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.client.client import AsyncClient
 from raftq.queue.commands import layout
@@ -140,7 +140,7 @@ async def crew_of(world, client, **config):
 
 @pytest.fixture
 def world():
-    with World(groups=3) as world:
+    with ServerCluster(groups=3) as world:
         yield world
         assert world.failures == []
 

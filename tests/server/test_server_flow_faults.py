@@ -5,7 +5,7 @@ import random
 from contextlib import suppress
 
 import pytest
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
@@ -99,7 +99,7 @@ class Run:
 
 
 def check(seed):
-    with World(seed=seed, groups=3) as world:
+    with ServerCluster(seed=seed, groups=3) as world:
         run = Run(world, seed)
         world.leader(3)
         task = world.client_process.spawn(run.scenario())

@@ -1,7 +1,7 @@
 """What a client may ask of a cluster, and the named errors where it may not."""
 
 import pytest
-from support.server_world import NAMES, SECOND, World, bodies_of, read_bodies
+from support.server_world import NAMES, SECOND, ServerCluster, bodies_of, read_bodies
 
 from raftq import batch
 from raftq.errors import (
@@ -326,7 +326,7 @@ def test_status_names_nodes_groups_and_problems(world, client):
 
 
 def test_a_node_alone_acknowledges_nothing():
-    with World() as world:
+    with ServerCluster() as world:
         client = world.connect("n1")
         queue = client.create("q", partitions=1)
         group = queue["partitions"][0]["group"]

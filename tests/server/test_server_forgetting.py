@@ -1,6 +1,6 @@
 """A node keeps nothing for sessions and queues that have ended."""
 
-from support.server_world import World, bodies_of
+from support.server_world import ServerCluster, bodies_of
 
 from raftq.limits import SECOND
 
@@ -8,7 +8,7 @@ from raftq.limits import SECOND
 def test_a_connection_forgets_expired_sessions_and_releases_the_others(monkeypatch):
     monkeypatch.setattr("raftq.queue.administration.tick.SESSION_EXPIRES_MICROS", 2 * SECOND)
     monkeypatch.setattr("raftq.queue.state.group.SESSION_EXPIRES_MICROS", 2 * SECOND)
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         wire = world.connect()
         queue = wire.create("q", partitions=1, visibility_timeout=600)
         group = queue["partitions"][0]["group"]
@@ -28,7 +28,7 @@ def test_a_connection_forgets_expired_sessions_and_releases_the_others(monkeypat
 
 
 def test_no_counters_stay_for_a_queue_that_is_sampled_while_it_is_deleted():
-    with World("n1", "n2", "n3") as world:
+    with ServerCluster("n1", "n2", "n3") as world:
         wire = world.connect()
         queue = wire.create("q", partitions=1)
         group = queue["partitions"][0]["group"]

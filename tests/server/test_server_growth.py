@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq import AsyncClient, InvalidArgument, RaftqError
 
@@ -91,7 +91,7 @@ def test_every_subscription_covers_the_new_partitions_after_a_leader_crash(step)
         for name in ("before", "during"):
             assert await drain(client, "jobs", name) == sorted(KEYS)
 
-    with World() as world:
+    with ServerCluster() as world:
         world.carry_out(prepare)
         leader = world.leader(0)
         growing = world.client_process.spawn(grow())
@@ -185,7 +185,7 @@ def test_a_first_receive_subscribes_to_partitions_that_its_client_does_not_know(
         await drain(client, "jobs")
         assert await drain(client, "jobs", "late") == sorted(KEYS)
 
-    with World() as world:
+    with ServerCluster() as world:
         world.carry_out(scenario)
 
 
@@ -213,7 +213,7 @@ def test_a_client_beside_a_node_that_is_cut_off_acks_leases_of_new_partitions(is
                 handles += [each.handle for each in found]
             assert await near.ack_leases("q", handles) == ["ok"] * len(KEYS)
 
-    with World("n1", "n2", "n3") as world:
+    with ServerCluster("n1", "n2", "n3") as world:
         world.connect().create("q", partitions=3 if is_recreated else 1)
         stale = next(name for name in world.names if name != world.leader(0))
         world.carry_out(scenario)

@@ -6,7 +6,7 @@ import tracemalloc
 
 import pytest
 from hostile_bytes import CBOR_BOMBS, PORTS, frame, strangers
-from support.server_world import Wire, World
+from support.server_world import ServerCluster, Wire
 
 from raftq import batch
 from raftq.errors import Corrupted, InvalidArgument, ProtocolError, RaftqError
@@ -18,7 +18,7 @@ from raftq.wire.frames import FrameKind, encode_frame
 
 @pytest.fixture(scope="module")
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         world.witness = world.connect("n2")
         world.queue = world.witness.create("witness", partitions=3)
         world.empty = world.witness.create("empty")

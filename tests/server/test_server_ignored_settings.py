@@ -5,7 +5,7 @@ import inspect
 from unittest.mock import Mock
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.cli.servers.node import OPTIONS
 from raftq.cli.servers.node_settings import NodeSettings
@@ -62,7 +62,7 @@ def test_every_setting_is_classified():
     ],
 )
 def test_a_difference_is_reported_until_its_command_has_run(log, first, setting, value):
-    with World(**first) as world:
+    with ServerCluster(**first) as world:
         world.leader(1)
         assert restart(world) == restart(world, **first) == []
         [warning] = restart(world, **{setting: value})
@@ -77,7 +77,7 @@ def test_a_difference_is_reported_until_its_command_has_run(log, first, setting,
 
 def test_a_new_cluster_takes_its_settings_without_a_warning(log):
     given = GivenSettings(replication_factor=1, groups=5)
-    with World(groups=5, replication_factor=1, given=given) as world:
+    with ServerCluster(groups=5, replication_factor=1, given=given) as world:
         assert warnings(world) == logged(log) == []
         configure(world, replication_factor=3)
         assert len(warnings(world)) == 1
@@ -85,7 +85,7 @@ def test_a_new_cluster_takes_its_settings_without_a_warning(log):
 
 
 def test_a_node_that_was_down_during_the_change_does_not_warn(log):
-    with World() as world:
+    with ServerCluster() as world:
         world.leader(1)
         world.kill("n3")
         configure(world, replication_factor=1)
@@ -95,7 +95,7 @@ def test_a_node_that_was_down_during_the_change_does_not_warn(log):
 
 
 def test_no_command_is_offered_that_would_be_refused():
-    with World("n1", groups=2, replication_factor=1) as world:
+    with ServerCluster("n1", groups=2, replication_factor=1) as world:
         world.leader(1)
         factor, groups = restart(world, replication_factor=3, groups=1)
     assert "or add 2 nodes, then run: raftq cluster configure" in factor
@@ -104,7 +104,7 @@ def test_no_command_is_offered_that_would_be_refused():
 
 def test_what_a_held_feature_level_prevents_is_reported():
     moved = Address("n1", 8)
-    with World("n1", max_feature_level=1) as world:
+    with ServerCluster("n1", max_feature_level=1) as world:
         world.leader(1)
         world.config["new_peer_address"] = moved
         groups, address = restart(world, groups=2, peer_address=moved)
@@ -117,14 +117,14 @@ def test_what_a_held_feature_level_prevents_is_reported():
 
 
 def test_a_command_that_drops_replicas_says_so():
-    with World() as world:
+    with ServerCluster() as world:
         world.leader(1)
         [warning] = restart(world, replication_factor=1)
     assert "or accept that a lost disk loses messages, then run" in warning
 
 
 def test_groups_that_wait_for_more_nodes_are_reported():
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.leader(1)
         [warning] = restart(world, groups=2)
         assert "or add 2 nodes, then run: raftq cluster configure --groups 2" in warning

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from support.kept_files import EVENTS, LOSSES, TUNING, age, check_all_is_there, find
-from support.server_world import NAMES, SECOND, World, read_bodies
+from support.server_world import NAMES, SECOND, ServerCluster, read_bodies
 
 from raftq.errors import StorageFull
 from raftq.storage.kept.format import PlacementKey
@@ -26,7 +26,7 @@ def check_as_leader(world, name, check=check_all_is_there):
 
 @pytest.fixture
 def world():
-    with World(groups=1, tuning=TUNING) as world:
+    with ServerCluster(groups=1, tuning=TUNING) as world:
         world.carry_out(age)
         world.run(5)
         yield world
@@ -127,7 +127,7 @@ def test_a_restart_does_not_forget_damage(world):
 
 
 def test_a_single_node_outlasts_a_transient_read_error():
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(age)
         world.run(5)
         machine, log = world.machines["n1"], world.group("n1", 1).log
@@ -140,7 +140,7 @@ def test_a_single_node_outlasts_a_transient_read_error():
 
 
 def test_a_power_loss_at_any_step_of_a_copy_loses_nothing():
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         machine, steps, sent = world.machines["n1"], [], []
         machine.disk.on_operation = lambda _, kind, path: (
             ("kept" in path or "horizon" in path) and steps.append(kind)
@@ -165,7 +165,7 @@ def test_a_power_loss_at_any_step_of_a_copy_loses_nothing():
 
 
 def test_a_copy_over_a_hole_takes_every_intact_batch():
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         wire = world.connect(world.leader(1))
         events = wire.create("events", retain="log")
         for event in EVENTS[:6]:
@@ -203,7 +203,7 @@ def test_a_disk_that_is_full_of_kept_messages_frees_them_once_they_are_settled(n
         await client.send("jobs", b"accepted")
         assert [each.body for each in await client.dead_letters("jobs")] == [b"old"]
 
-    with World(*names, groups=1, tuning=replace(TUNING, sizes=sizes)) as world:
+    with ServerCluster(*names, groups=1, tuning=replace(TUNING, sizes=sizes)) as world:
         world.carry_out(fill)
         world.run(5)
         stores = [world.group(name, 1).log.kept for name in names]
@@ -230,7 +230,7 @@ def test_a_damaged_message_within_audit_retention_does_not_read_as_a_gap():
     async def read(client):
         assert [each.body async for each in client.reader("audited", follow=False)] == bodies
 
-    with World(groups=1, tuning=replace(TUNING, log_entries=1)) as world:
+    with ServerCluster(groups=1, tuning=replace(TUNING, log_entries=1)) as world:
         world.carry_out(settle)
         world.carry_out(age)
         world.run(5)
@@ -249,7 +249,7 @@ def test_a_replica_that_is_alone_does_not_give_up_messages_within_audit_retentio
     async def read(client):
         assert [each.body async for each in client.reader("events", follow=False)] == EVENTS
 
-    with World(groups=1, tuning=replace(TUNING, log_entries=1)) as world:
+    with ServerCluster(groups=1, tuning=replace(TUNING, log_entries=1)) as world:
         world.carry_out(settle)
         world.run(5)
         for name in world.names:

@@ -18,7 +18,7 @@ from support.kept_files import (
     kept_paths,
 )
 from support.lost_majority import Offline
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.standby_world import Sites, sync
 
 from raftq.cli.cluster.recover import recover as command
@@ -31,7 +31,7 @@ from raftq.server.replicas import manifest, recover
 
 
 def aged(*names):
-    world = World(*names, groups=1, tuning=TUNING)
+    world = ServerCluster(*names, groups=1, tuning=TUNING)
     world.carry_out(age)
     world.run(5)
     return world
@@ -195,7 +195,7 @@ def test_a_loss_in_the_last_step_of_a_move_is_accepted(side, monkeypatch):
     monkeypatch.setattr(partition_moves.PartitionMover, "_follow", lambda *_: asyncio.sleep(0))
     if side == "source":
         monkeypatch.setattr(partition_moves, "copy_partitions", copy_without_deciding)
-    with World("n1", groups=2, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=2, tuning=TUNING) as world:
         world.carry_out(move)
         phases = {t.phase: g.group for g in groups(world) for t in g.machine.transits.values()}
         group = phases["fenced" if side == "source" else "verified"]

@@ -1,7 +1,7 @@
 """A node refuses a key outside its partition of an indexed log, whichever client sends it."""
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq import InvalidArgument
 from raftq.client.transactions import append, transaction_buffer
@@ -16,7 +16,7 @@ REFUSAL = "queue 'log' has index_keys, and a key for partition 0 belongs in part
 
 @pytest.fixture
 def world():
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         yield world
         assert world.failures == []
 

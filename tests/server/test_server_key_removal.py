@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 from support.backup_world import drain, run
 from support.server_moves import move
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.waiting import until_async
 
 import raftq
@@ -39,7 +39,7 @@ def small_steps(monkeypatch):
 
 @pytest.fixture
 def world():
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         yield world
 
 
@@ -237,7 +237,7 @@ def test_delete_key_is_refused_below_its_feature_level():
         with pytest.raises(raftq.UnsupportedVersion, match="delete_key"):
             await client.delete_key("log", b"a")
 
-    with World("n1", groups=1, max_feature_level=5) as world:
+    with ServerCluster("n1", groups=1, max_feature_level=5) as world:
         run(world, scenario)
 
 
@@ -472,7 +472,7 @@ def test_keep_last_survives_a_new_leader_and_a_damaged_index():
         await examined(world)
         assert retained(world) == newest(keys, 2)
 
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         run(world, begin)
         leader = world.leader(world.nodes["n1"].metadata.queue("log").groups[0])
         world.kill(leader)
@@ -492,7 +492,7 @@ def test_keep_last_goes_on_after_a_move():
         await examined(world)
         assert [each.offset async for each in client.reader("log", follow=False)] == [2, 3]
 
-    with World("n1", groups=3) as world:
+    with ServerCluster("n1", groups=3) as world:
         run(world, scenario)
 
 

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.small_segments import SMALL, come_and_go, consume, publish
 
 from raftq.host.snapshots import stepping
@@ -59,7 +59,7 @@ def test_a_follower_loads_a_snapshot_in_steps_beside_its_old_state(fault, monkey
             yield
         return (yield from load(machine, slices))
 
-    with World(groups=1, tuning=SMALL) as world:
+    with ServerCluster(groups=1, tuning=SMALL) as world:
         away = fall_behind(world)
         leader = world.leader(1)
         term = world.group(leader, 1).raft.term
@@ -90,7 +90,7 @@ def test_a_follower_loads_a_snapshot_in_steps_beside_its_old_state(fault, monkey
 
 
 def test_a_requested_digest_is_that_of_the_reported_index():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         leader = world.leader(1)
         wire = world.connect(leader)
         publish(wire, wire.create("jobs"), range(20))
@@ -105,7 +105,7 @@ def test_a_requested_digest_is_that_of_the_reported_index():
 @pytest.mark.parametrize(("large_bytes", "every"), [(1 << 20, 5), (1, 80)])
 def test_a_large_state_is_saved_and_digested_less_often(large_bytes, every):
     tuning = Tuning(snapshot_entries=5, checkpoint_entries=5)
-    with World(groups=1, tuning=replace(tuning, large_snapshot_bytes=large_bytes)) as world:
+    with ServerCluster(groups=1, tuning=replace(tuning, large_snapshot_bytes=large_bytes)) as world:
         leader = world.leader(1)
         wire, group = world.connect(leader), world.group(leader, 1)
         queue, taken, digested = wire.create("jobs"), set(), set()

@@ -5,7 +5,7 @@ import random
 from unittest.mock import Mock
 
 import pytest
-from support.server_world import World, bodies_of
+from support.server_world import ServerCluster, bodies_of
 
 from raftq.client.client import AsyncClient
 from raftq.client.transport.connection import Connection
@@ -21,7 +21,7 @@ LONG = 20_000_000
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         yield world
         assert world.failures == []
 

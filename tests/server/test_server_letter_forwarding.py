@@ -3,7 +3,7 @@
 from itertools import chain, repeat, takewhile
 
 import pytest
-from support.server_world import SECOND, World
+from support.server_world import SECOND, ServerCluster
 
 from raftq import batch
 from raftq.batch import builder as batch_builder
@@ -207,12 +207,12 @@ STEPS = 24
 """Half a millisecond each: forwarding takes about ten."""
 
 FAULTS = {
-    "killed": (World.kill, World.start),
+    "killed": (ServerCluster.kill, ServerCluster.start),
     "paused": (
         lambda world, name: world.machines[name].pause(),
         lambda world, name: world.machines[name].resume(),
     ),
-    "cut off": (World.isolate, lambda world, _: world.fabric.heal()),
+    "cut off": (ServerCluster.isolate, lambda world, _: world.fabric.heal()),
 }
 """What befalls a leader, and what ends it; the last two go on where they were, as if they still led."""
 
@@ -227,7 +227,7 @@ FAULTS = {
 def test_whatever_befalls_a_leader_nothing_is_lost_or_doubled(whose, fault, stride):
     """Goal: every step may be a leader's last. Method: letters, and a little later each time a fault."""
     befall, end = FAULTS[fault]
-    with World(seed=7) as world:
+    with ServerCluster(seed=7) as world:
         client = world.connect("n1")
         graveyard = client.create("graveyard", partitions=1)
         queue = client.create("orders", partitions=1, dead_letter_queue="graveyard")
@@ -262,7 +262,7 @@ def test_a_letter_stays_until_a_quorum_of_the_other_queue_has_it(monkeypatch):
         return await publish(*arguments)
 
     monkeypatch.setattr(forwarder._SubscriptionForwarder, "_publish", publish_to_stalled_followers)
-    with World() as world:
+    with ServerCluster() as world:
         client = world.connect()
         graveyard = client.create("graveyard", partitions=1, acks="leader")
         queue = client.create("orders", partitions=1, dead_letter_queue="graveyard")
@@ -279,7 +279,7 @@ def test_letters_are_here_or_there_when_forwarding_ends():
     """Goal: what did not arrive comes back, and does not arrive later. Method: the other queue's leader falls
     silent at every step, the option is taken back, and the leader wakes up again.
     """
-    with World(seed=7) as world:
+    with ServerCluster(seed=7) as world:
         client = world.connect("n1")
         graveyard = client.create("graveyard")
         queue = client.create("orders")

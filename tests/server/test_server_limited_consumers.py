@@ -5,7 +5,7 @@ from collections import Counter
 from contextlib import AsyncExitStack, suppress
 
 import pytest
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 from support.waiting import until_async
 
 from raftq.client.client import AsyncClient
@@ -105,7 +105,7 @@ def run(scenario, **config):
         async with AsyncExitStack() as stack:
             await scenario(Fleet(world, client, stack))
 
-    with World(groups=config.get("partitions", 1)) as world:
+    with ServerCluster(groups=config.get("partitions", 1)) as world:
         world.carry_out(whole)
         assert world.failures == []
 

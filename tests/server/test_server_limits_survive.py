@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 from support.backup_world import HOUR, in_new_cluster, new_repository, run
 from support.server_moves import groups_of, move
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.backup.create import create
 from raftq.backup.restore import restore
@@ -100,7 +100,7 @@ def test_used_limits_stay_used_and_waiting_receives_are_woken(event, nodes, grou
         await event(world, client)
         await check_in_force(client, held, since=since)
 
-    with World(*nodes, groups=groups) as world:
+    with ServerCluster(*nodes, groups=groups) as world:
         run(world, scenario)
 
 
@@ -121,7 +121,7 @@ def test_a_receive_that_waits_through_the_event_is_woken(event, nodes, groups):
         assert [len(await waiting[name]) for name in RATES] == [1, 2]
         assert 59.9 < now() - since < 61
 
-    with World(*nodes, groups=groups) as world:
+    with ServerCluster(*nodes, groups=groups) as world:
         run(world, scenario)
 
 
@@ -148,7 +148,7 @@ def test_limits_are_restored_in_a_new_cluster():
         await use_up(client)
         await create(client, repository)
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, scenario)
     in_new_cluster(repository, check_restored)
 
@@ -163,7 +163,7 @@ def test_limits_are_restored_under_other_names():
         await check_restored(client, "-2")
         assert await take(client, "paused") == []
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         run(world, scenario)
 
 
@@ -186,7 +186,7 @@ def test_a_fair_queue_keeps_its_keys_and_turns(way):
         assert all(one.key != other.key for one, other in pairwise(served))
         assert len(served) == 6
 
-    with World("n1", groups=3) as world:
+    with ServerCluster("n1", groups=3) as world:
         run(world, scenario)
 
 
@@ -233,7 +233,7 @@ def test_waiting_for_a_rate_costs_few_entries_per_refill(option, how):
         assert len(await polling) in {12, 13}
         assert entries <= 3 * 10
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         run(world, scenario)
 
 
@@ -267,5 +267,5 @@ def test_an_idle_or_held_subscription_writes_nothing(state, how):
         assert await entries_during(world, asyncio.sleep(10)) == 0
         assert await polling == []
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         run(world, scenario)

@@ -4,7 +4,7 @@ import pytest
 from support.archive_world import DyingStore, catch_up, following
 from support.leased_logs import TUNING, churn, deferred
 from support.secured_world import SecuredWorld
-from support.server_world import NAMES, SECOND, World
+from support.server_world import NAMES, SECOND, ServerCluster
 
 from raftq import AccessDenied, InvalidArgument, ProtocolError, UnsupportedVersion
 from raftq.server import log_leases
@@ -213,7 +213,7 @@ def test_an_ended_lease_stays_ended_until_its_holder_lets_go(world):
 
 def test_a_refusal_lasts_while_the_holder_asks(monkeypatch):
     monkeypatch.setattr(log_leases, "TOMBSTONE_MICROS_MIN", 4 * SECOND)
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         wire = world.connect()
         take(wire, ttl_us=SECOND)
         wire.control(do="end_log_leases", id="0-7")
@@ -268,7 +268,7 @@ def test_bad_requests_are_refused(world):
 
 
 def test_the_list_says_what_is_kept_and_ending_frees_it():
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(churn)
         wire = world.connect()
         position = world.group("n1", 1).applied_index
@@ -291,7 +291,7 @@ def test_an_archiver_warns_and_only_a_new_run_takes_its_lease_again(is_store_dow
         raise OSError("the store is down")
 
     store = DyingStore()
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.connect().create("jobs")
         with following(world, store) as job:
             if is_store_down:

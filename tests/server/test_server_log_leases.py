@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from support.leased_logs import TUNING, churn, deferred, source_of
-from support.server_world import SECOND, World
+from support.server_world import SECOND, ServerCluster
 
 from raftq.errors import InvalidArgument
 from raftq.past.cluster import _LeaderLog
@@ -17,7 +17,7 @@ LEASE = {"do": "log_lease", "lease": 7, "holder": "test", "ttl_us": 30 * SECOND}
 
 @pytest.fixture
 def world():
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(churn)
         yield world
 
@@ -120,7 +120,7 @@ def test_compaction_follows_an_advancing_lease_on_every_replica():
         await asyncio.sleep(3)
         assert all(min(gone(group)) > index for group, index in lease.after.items())
 
-    with World(groups=1, tuning=TUNING) as world:
+    with ServerCluster(groups=1, tuning=TUNING) as world:
         world.carry_out(scenario)
 
 

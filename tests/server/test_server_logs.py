@@ -8,7 +8,7 @@ import pytest
 from scraping import Scraper
 from support.backup_world import new_repository
 from support.secured_world import SecuredWorld
-from support.server_world import SHORT_LOGS, World
+from support.server_world import SHORT_LOGS, ServerCluster
 
 from raftq import AccessDenied, InvalidArgument, QueueNotEmpty
 from raftq.backup.create import create
@@ -82,7 +82,7 @@ def test_a_log_is_kept_while_a_cursor_is_behind(lags, options, refusal):
         await client.delete_queue("events", force=bool(refusal))
         assert await client.list_queues() == []
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)
 
 
@@ -96,7 +96,7 @@ def test_the_operation_ignores_cursors_and_protection_comes_first():
         await client._call(ops.DELETE_QUEUE(name="events", force=False))
         assert await client.list_queues() == []
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.carry_out(scenario)
 
 
@@ -149,7 +149,7 @@ def test_a_log_that_is_only_read_reports_its_size_and_lag():
         await scraper.scrape()
         assert min(scraper.values("queue_unused")) == 0
 
-    with World() as world:
+    with ServerCluster() as world:
         scraper = Scraper(world)
         world.carry_out(scenario)
 
@@ -166,7 +166,7 @@ def test_logs_without_labels_add_no_backlog_and_cursors_have_few_labels():
             each: scraper.total(f"queue_{each}", queue="__other__") for each in figures
         } == figures
 
-    with World("n1", tuning=replace(SHORT_LOGS, metrics_max_queues=1)) as world:
+    with ServerCluster("n1", tuning=replace(SHORT_LOGS, metrics_max_queues=1)) as world:
         scraper = Scraper(world)
         world.carry_out(scenario)
 
@@ -217,7 +217,7 @@ def test_a_cursor_of_all_partitions_is_behind_in_added_ones(before, commits):
         assert await read_all(client, partition="all") == len(KEYS)
         assert await refused_trims(client, ends) == []
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)
 
 
@@ -233,7 +233,7 @@ def test_other_cursors_in_added_partitions_do_not_hide_one_from_a_deletion():
         with pytest.raises(QueueNotEmpty, match=f"{ends[2]} of 20 messages unread"):
             await client.delete_queue("events")
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)
 
 
@@ -250,7 +250,7 @@ def test_markers_and_a_cursor_of_one_partition_stay_out_of_added_ones(partition)
         assert max(max(each) for each in (await client.cursors("events")).values()) == 1
         assert await refused_trims(client, ends) == [partition]
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)
 
 
@@ -265,7 +265,7 @@ def test_a_trim_stops_at_a_cursor_that_added_partitions_did_not_inherit():
         assert await refused_trims(client, ends) == [0, 1, 2, 3]
         await client.trim("events", before=ends[3], partition=3, force=True)
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)
 
 
@@ -283,7 +283,7 @@ def test_readers_that_divide_the_partitions_do_not_stop_each_others_trims(before
         assert list((await client.cursors("events"))["report"]) == own
         assert await refused_trims(client, ends) == []
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)
 
 
@@ -305,7 +305,7 @@ def test_the_record_of_reading_all_is_hidden_and_ends_with_its_cursor(successor,
         await (reader.commit() if successor == "same" else read_all(client, partition=successor))
         assert await refused_trims(client, await grow(client, 4)) == refused
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)
 
 
@@ -319,7 +319,7 @@ def test_the_cursor_of_an_older_client_is_protected_from_its_first_commit_by_a_c
         await asyncio.sleep(5)
         assert await refused_trims(client, await grow(client, 4)) == [0, 1, 2, 3]
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)
 
 
@@ -333,7 +333,7 @@ def test_readers_of_all_partitions_can_have_as_many_cursors_as_others():
         with pytest.raises(InvalidArgument, match="at most"):
             await read_all(client, partition="all")
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.carry_out(scenario)
 
 
@@ -345,7 +345,7 @@ def test_a_restored_cursor_still_reads_all():
         await restore(client, repository, await create(client, repository), names={"old": "events"})
         assert await refused_trims(client, await grow(client, 4)) == [0, 1, 2, 3]
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)
 
 
@@ -368,7 +368,7 @@ def test_records_that_an_older_leader_has_left_are_hidden_and_take_no_room():
         await asyncio.gather(*(each.commit() for each in readers))
         assert len(await client.cursors("events")) == MAX_CURSORS
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.carry_out(scenario)
 
 
@@ -397,5 +397,5 @@ def test_a_reader_of_all_costs_an_older_leader_no_more_commits_and_is_recorded_a
         await reader.commit()
         assert await refused_trims(client, await grow(client, 2)) == [0, 1]
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.carry_out(scenario)

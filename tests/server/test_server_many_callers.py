@@ -5,7 +5,7 @@ import threading
 from random import Random
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.client.consuming import receive
 from raftq.client.transport import credit, overflow, stream_quotas
@@ -21,7 +21,7 @@ STREAMS = 32
 
 @pytest.fixture
 def world():
-    with World("n1", groups=4) as world:
+    with ServerCluster("n1", groups=4) as world:
         yield world
 
 

@@ -7,7 +7,7 @@ import re
 
 import pytest
 from support.secured_world import SecuredWorld
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.backup.cluster import ClusterRequests
 from raftq.gateway.ui import many_queues
@@ -145,7 +145,7 @@ def test_pages_of_statistics_can_be_searched_and_can_leave_out_unused_queues(mon
         assert await names(client, in_use=True, search="1") == ["Q1", "Q11"]
 
     monkeypatch.setattr(queue_stats, "PAGE_PARTITIONS", 2)
-    with World() as world:
+    with ServerCluster() as world:
         world.carry_out(scenario)
 
 
@@ -176,7 +176,7 @@ def test_the_metrics_of_unlabelled_queues_add_up_without_a_visit_to_the_unused(m
     monkeypatch.setattr(
         queue_metrics, "sample_queue", lambda *each: sampled.append(each) or sample_queue(*each)
     )
-    with World("n1", tuning=Tuning(metrics_max_queues=1)) as world:
+    with ServerCluster("n1", tuning=Tuning(metrics_max_queues=1)) as world:
         world.carry_out(scenario)
 
 
@@ -191,7 +191,7 @@ def test_a_catalog_is_the_same_in_slices(monkeypatch):
         monkeypatch.setattr(catalog, "_PAGE_BYTES", 100)
         assert (await ClusterRequests(client).catalog())[0] == whole
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.carry_out(scenario)
 
 
@@ -226,7 +226,7 @@ def test_many_partitions_expire_and_are_released_a_few_at_a_time(monkeypatch, is
         "expire_micros": 10**6,
         "sizes": Sizes(2**14, 2**16, 0, 0),
     }
-    with World("n1", groups=1, tuning=Tuning(snapshot_entries=20, **small)) as world:
+    with ServerCluster("n1", groups=1, tuning=Tuning(snapshot_entries=20, **small)) as world:
         world.carry_out(scenario)
         group = world.group("n1", 1)
         assert [group.machine.describe(queue, 0).released for queue in range(3, 23)] == [1] * 20

@@ -1,12 +1,12 @@
 """Every node reports a --cluster list that differs from its cluster's."""
 
 import pytest
-from support.server_world import NAMES, PEER_PORT, World
+from support.server_world import NAMES, PEER_PORT, ServerCluster
 
 
 @pytest.mark.parametrize("first", NAMES)
 def test_extending_the_list_of_a_single_node_is_reported_everywhere(first, caplog):
-    with World(start=False) as world:
+    with ServerCluster(start=False) as world:
         world.names = (first,)
         world.start()
         world.leader(1)
@@ -26,7 +26,7 @@ def test_extending_the_list_of_a_single_node_is_reported_everywhere(first, caplo
 
 
 def test_founders_report_different_lists_until_they_agree():
-    with World(start=False) as world:
+    with ServerCluster(start=False) as world:
         world.start("n1")
         world.names = NAMES[:2]
         world.start("n2")

@@ -5,7 +5,7 @@ import sys
 import weakref
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.errors import AuthenticationFailed
 from raftq.limits import KIB
@@ -16,7 +16,7 @@ from raftq.wire.frames import FrameKind, encode_frame
 
 @pytest.mark.parametrize("activity", ["sending", "holding a message", "waiting", "uploading"])
 def test_a_closed_connection_is_freed_without_a_collection(activity, monkeypatch):
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         monkeypatch.setattr(gc, "collect", lambda *_: 0)  # The simulator has disabled the others.
         wire = world.connect("n1")
         queue = wire.create("jobs")
@@ -58,7 +58,7 @@ def test_a_refused_login_is_freed_without_a_collection():
 
 
 def test_cached_entries_take_no_more_memory_than_they_count_for():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         wire = world.connect("n1")
         queue = wire.create("jobs")
         for _ in range(20):

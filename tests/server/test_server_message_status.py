@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 import raftq
 from raftq import MessageStatus
@@ -14,7 +14,7 @@ from raftq.wire import operations as ops
 
 @pytest.fixture(scope="module")
 def world():
-    with World(groups=2) as world:
+    with ServerCluster(groups=2) as world:
         yield world
         assert world.failures == []
 

@@ -9,7 +9,7 @@ from support.lost_majority import Offline, lose_all_but
 from support.node_files import whats, written
 from support.replacing import ask as ask_to_replace
 from support.replacing import wiped
-from support.server_world import CLIENT_PORT, SECOND, World, read_bodies
+from support.server_world import CLIENT_PORT, SECOND, ServerCluster, read_bodies
 from support.small_segments import SMALL
 from support.stopped_cluster import stored_entries
 
@@ -369,7 +369,7 @@ def test_a_replica_catches_up_in_steps_but_replays_its_own_log_at_once(monkeypat
     applied, iterate = [], Group.iterate
     monkeypatch.setattr(Group, "iterate", counted)
     monkeypatch.setattr("raftq.host.applier._APPLY_ENTRIES", 4)
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         world.leader(1)
         world.run(2)
         world.kill("n3")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from prometheus_client import generate_latest
 from scraping import Scraper
-from support.server_world import SHORT_LOGS, World
+from support.server_world import SHORT_LOGS, ServerCluster
 from support.waiting import until_async
 
 from raftq.archive.metrics import ArchiveCollector
@@ -67,7 +67,7 @@ def test_keys_and_removed_messages_are_counted():
         assert scraper.values("queue_unused") == [1]
         assert (await client.describe_queue("plain")).key_count is None
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         scraper = Scraper(world)
         world.carry_out(scenario)
 
@@ -95,7 +95,7 @@ def test_sums_over_nodes_count_everything_once_also_after_a_failover():
         assert scraper.total("queue_partitions") == 6
         assert scraper.total("group_under_replicated") == 4
 
-    with World() as world:
+    with ServerCluster() as world:
         scraper = Scraper(world)
         world.carry_out(scenario)
         world.kill(world.leader(1))
@@ -117,7 +117,7 @@ def test_a_pause_and_a_limit_are_reported():
         await client.pause_queue("q")
         assert await gauges() == [3, 0, 1, 0]
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         scraper = Scraper(world)
         world.carry_out(scenario)
 
@@ -138,7 +138,7 @@ def test_queues_and_subscriptions_beyond_the_limits_share_a_label():
         assert 'queue="a"' not in scraper.texts[0]
         assert scraper.total("queue_published_total", queue="__other__") == 2
 
-    with World("n1", tuning=replace(SHORT_LOGS, metrics_max_queues=1)) as world:
+    with ServerCluster("n1", tuning=replace(SHORT_LOGS, metrics_max_queues=1)) as world:
         scraper = Scraper(world)
         world.carry_out(scenario)
 
@@ -160,7 +160,7 @@ def test_a_scrape_of_ten_thousand_queues_yields_to_the_event_loop(monkeypatch):
         assert scrape.result().body.count(b"raftq_queue_depth{") == 1_001
 
     monkeypatch.setattr(queue_metrics, "sample_queue", counted)
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.leader(1)
         metadata, queues = (world.group("n1", number).machine for number in (0, 1))
         meta = Meta(1, 1, 1, 0)
@@ -175,7 +175,7 @@ def test_a_scrape_of_ten_thousand_queues_yields_to_the_event_loop(monkeypatch):
 
 @pytest.fixture(scope="module")
 def page():
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         scraper = Scraper(world)
         world.carry_out(fill)
         world.carry_out(lambda _: scraper.scrape())
@@ -223,6 +223,6 @@ def test_each_users_earliest_token_expiry_is_reported():
         await client.revoke_token(old.id)
         assert await expiries() == [new.expires_at]
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         scraper = Scraper(world)
         world.carry_out(scenario)

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 from support.secured_world import SecuredWorld
 from support.server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq import AsyncClient
 from raftq.client.waking import MessageWaker
@@ -132,7 +132,7 @@ def test_operations_wait_for_a_fenced_partition(seconds, cancelled):
             assert await task == expected, name
             assert await state_of(client, name) == await state_of(client, f"{name}-twin"), name
 
-    with World() as world:
+    with ServerCluster() as world:
         world.carry_out(scenario)
 
 
@@ -249,7 +249,7 @@ def test_a_node_with_outdated_metadata_gives_no_wrong_answer(monkeypatch):
         assert await client.purge_queue("stale") == 6
 
     groups = []
-    with World() as world:
+    with ServerCluster() as world:
         world.carry_out(prepare)
         ahead, source = world.leader(0), groups[0]
         target = source % 3 + 1

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 from support.backup_world import back_up, new_repository
 from support.server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
-from support.server_world import World, read_bodies
+from support.server_world import ServerCluster, read_bodies
 
 from raftq import batch
 from raftq.errors import Busy, Corrupted
@@ -173,7 +173,7 @@ class Site:
 @pytest.fixture
 def site_with():
     def make(tuning=SMALL, **config):
-        worlds.append(World(groups=2, tuning=tuning))
+        worlds.append(ServerCluster(groups=2, tuning=tuning))
         return Site(worlds[0], **config)
 
     worlds = []

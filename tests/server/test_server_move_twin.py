@@ -6,7 +6,7 @@ from random import Random
 import pytest
 from support.server_moves import cancel, finished, start_move
 from support.server_twins import CALLS, PARTITIONS, Twin
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq import AsyncClient
 
@@ -48,6 +48,6 @@ def test_a_moving_queue_behaves_like_its_twin(seed):
         assert phases.count("switched") >= 2
 
     opened = asyncio.Event()
-    with World(seed=seed) as world:
+    with ServerCluster(seed=seed) as world:
         world.carry_out(scenario)
         assert world.failures == []

@@ -4,7 +4,7 @@ import random
 
 import pytest
 from any_node import begun, publish_somewhere
-from support.server_world import NAMES, World, bodies_of, read_bodies
+from support.server_world import NAMES, ServerCluster, bodies_of, read_bodies
 
 from raftq.errors import (
     Busy,
@@ -24,7 +24,7 @@ from raftq.wire.frames import FrameKind
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         yield world
 
 
@@ -366,7 +366,7 @@ def test_a_request_goes_no_further_than_two_hops(world):
 
 
 def test_a_single_node_is_a_cluster():
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         client = world.connect("n1")
         queue = client.create("q", partitions=2)
         client.publish(queue, [b"a"])
@@ -381,7 +381,7 @@ def test_a_single_node_is_a_cluster():
 @pytest.mark.parametrize("seed", range(6))
 def test_kills_at_any_moment_of_a_beginning_are_harmless(seed):
     choose = random.Random(seed)
-    with World(seed=seed, start=False) as world:
+    with ServerCluster(seed=seed, start=False) as world:
         world.start()
         for _ in range(4):
             world.run(choose.random() * 0.4)

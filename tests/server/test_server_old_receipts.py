@@ -6,7 +6,7 @@ from typing import get_type_hints
 import pytest
 from support.backup_world import back_up, in_new_cluster, new_repository, run
 from support.secured_world import SecuredWorld
-from support.server_world import World
+from support.server_world import ServerCluster
 
 import raftq
 from raftq.backup.restore import restore
@@ -17,7 +17,7 @@ from raftq.wire import operations as ops
 
 @pytest.fixture(scope="module")
 def world():
-    with World(groups=2) as world:
+    with ServerCluster(groups=2) as world:
         yield world
 
 
@@ -140,12 +140,12 @@ def test_a_receipt_counts_in_a_restored_queue_but_not_in_another_cluster_s_names
         assert await states(client, "q", receipts) == ["unknown"] * 5
         assert await client.cancel("q", receipts) == 0
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         receipts = run(world, send)
         back_up(world, repository)
         run(world, restore_and_use)
     in_new_cluster(repository, use)
-    with World("n1", seed=7) as world:
+    with ServerCluster("n1", seed=7) as world:
         run(world, use_namesake)
 
     check = ops.check_request
@@ -191,7 +191,7 @@ def test_a_receipt_counts_in_a_restored_queue_without_the_metadata_leader(monkey
         monkeypatch.setattr(ops, "check_request", check_without_leader)
         return await client.cancel("q", duplicate)
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         duplicate = run(world, send)
         back_up(world, repository)
     assert in_new_cluster(repository, cancel) == 1
@@ -228,7 +228,7 @@ def test_a_receipt_counts_in_a_copy_that_is_truncated_inside_its_batch():
         open_partition(machine, copy.id, 0).truncate_below(1)
         return await client.cancel("q", receipts[1])
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         receipts = run(world, send)
         back_up(world, repository)
         assert run(world, cancel_in_copy) == 1
@@ -244,7 +244,7 @@ def test_the_comparison_gets_past_damage_on_the_leader():
         await client.send("rots", body)
         return old
 
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         old = run(world, send)
         world.run(1)
         name = world.leader(1)

@@ -2,7 +2,7 @@
 
 import pytest
 from support.leased_logs import TUNING, churn
-from support.server_world import SECOND, World
+from support.server_world import SECOND, ServerCluster
 
 from raftq import machine
 from raftq.errors import UnsupportedVersion
@@ -39,7 +39,7 @@ def check_only_old_readers_are_refused(world, name="n1"):
 
 
 def test_an_old_reader_cannot_list_a_log_after_the_activation():
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(create_queue)
         assert connect(world).control(do="log_files", group=1)["names"]
         world.carry_out(mix_priorities)
@@ -51,7 +51,7 @@ def test_an_old_reader_cannot_list_a_log_after_the_activation():
 
 @pytest.mark.parametrize("level", [7, 8])
 def test_an_activation_counts_before_it_is_applied_and_after_a_restart(level):
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         world.carry_out(create_queue)
         name = world.leader(1)
         world.isolate(name)
@@ -70,7 +70,7 @@ def test_an_activation_counts_before_it_is_applied_and_after_a_restart(level):
 
 
 def test_an_old_reader_cannot_list_a_replica_whose_level_is_unknown():
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(create_queue)
         world.group("n1", 1).stop()
         check_only_old_readers_are_refused(world)
@@ -85,7 +85,7 @@ def test_a_replay_stops_at_an_unknown_level(monkeypatch, number):
             replay.apply(entry)
         return replay.machine
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(create_queue)
         identity = world.nodes["n1"].host.identity
         founders = identity.first_members()
@@ -110,7 +110,7 @@ def test_the_entries_of_an_old_archiver_wait_for_its_successor(is_renewed):
         world.start()
         world.until(lambda: world.nodes["n1"].host.identity.level == 8)
 
-    with World("n1", groups=1, tuning=TUNING, max_feature_level=7) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING, max_feature_level=7) as world:
         world.carry_out(create_queue)
         connect(world).control(**ARCHIVER, ttl_us=600 * SECOND)
         assert lease_durations(world) == [600 * SECOND]
@@ -129,7 +129,7 @@ def test_the_entries_of_an_old_archiver_wait_for_its_successor(is_renewed):
 
 
 def test_an_old_archiver_can_end_its_log_lease_and_other_readers_keep_their_duration():
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         connection = connect(world)
         connection.control(**ARCHIVER, ttl_us=600 * SECOND)
         connection.control(do="log_lease", lease=8, holder="audit", ttl_us=600 * SECOND)

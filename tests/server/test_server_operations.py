@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq import levels
 from raftq.errors import (
@@ -150,7 +150,7 @@ def test_a_handler_with_a_bug_is_answered_and_reported(monkeypatch):
         await asyncio.sleep(0.01)
         raise KeyError("a bug")
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         serve(monkeypatch, world, ops.WHOAMI, broken)
         results = send(world, "n1", ops.WHOAMI())
         with pytest.raises(SimulationError, match="whoami failed"):
@@ -173,7 +173,7 @@ def test_a_handler_is_cancelled_and_answered_when_its_node_stops(monkeypatch, cl
         finally:
             ended.append(True)
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         serve(monkeypatch, world, ops.WHOAMI, endless)
         results = send(world, "n1", ops.WHOAMI())
         world.run(1)
@@ -194,7 +194,7 @@ def test_a_handler_is_cancelled_and_answered_when_its_node_stops(monkeypatch, cl
     ids=lambda fields: fields["do"],
 )
 def test_an_invalid_request_is_refused_also_without_a_leader(fields):
-    with World() as world:
+    with ServerCluster() as world:
         client = world.connect("n1")
         client.create("first")
         world.kill("n2")
@@ -210,7 +210,7 @@ def test_a_response_that_arrives_during_a_stall_is_in_time(monkeypatch):
         call.context.loop.call_later(1, due.set, {"room": True})
         return await due
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         serve(monkeypatch, world, ops.HAS_ROOM, after_a_second)
         machine = world.machines["n1"]
         task = machine.process.spawn(world.nodes["n1"].calls.call(ops.HAS_ROOM()))
@@ -262,7 +262,7 @@ def test_a_failed_request_is_freed_without_the_garbage_collector(monkeypatch, st
         payloads.append(weakref.ref(payload))
         await step(call, payload)
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.leader(1)
         serve(monkeypatch, world, ops.OPEN_SESSION, handler)
         monkeypatch.setattr(gc, "collect", lambda *_: 0)

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 from overload_world import CAPACITY, OverloadWorld, append, send, send_many, transact
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.client.client import AsyncClient
 from raftq.errors import Busy, QueueNotFound
@@ -122,7 +122,7 @@ def test_a_node_that_is_briefly_silent_under_overload_keeps_its_connections():
         world.machines["n1"].resume()
         await sends
 
-    with World("n1", buffer_bytes=2 * MIB) as world:
+    with ServerCluster("n1", buffer_bytes=2 * MIB) as world:
         node = world.nodes["n1"]
         world.carry_out(scenario)
         assert node.listener._registry._next - 1 == 1
@@ -145,7 +145,7 @@ def room_of(wire, heard):
 @pytest.fixture
 def stalled():
     """A single node whose disk stalls for 3 s, with a full commit window."""
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         wire = world.connect()
         queue = wire.create("q")
         wire.publish(queue, [b"first"])
@@ -187,7 +187,7 @@ def test_a_call_for_room_waits_until_its_timeout_or_its_turn(stalled):
 
 
 def test_a_promise_that_is_not_used_lapses():
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         wire = world.connect()
         queue = wire.create("q")
         assert room_of(wire, ask_for_room(wire, queue, sender=1, size=4 * MIB))["full"] is None
@@ -236,7 +236,7 @@ def test_sends_that_have_waited_through_one_stall_are_not_given_up():
         await client.send("q", b"first")
         await asyncio.gather(stall(), *(keep_sending() for _ in range(8)))
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         disk = world.machines["n1"].disk
         world.carry_out(scenario)
 
@@ -244,7 +244,7 @@ def test_sends_that_have_waited_through_one_stall_are_not_given_up():
 @pytest.mark.parametrize("size", [5 * MIB, 12 * MIB])
 def test_a_very_large_message_is_not_starved_by_small_sends(size):
     """With a steady flow of them, a few small proposals wait for an entry at almost every moment."""
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         wire, bulk = world.connect(), world.connect()
         queue = wire.create("q", max_message_bytes=16 * MIB)
         wire.publish(queue, [b"first"])
@@ -260,7 +260,7 @@ def test_a_very_large_message_is_not_starved_by_small_sends(size):
 
 
 def test_a_promise_to_a_large_write_holds_no_small_send_back():
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         wire = world.connect()
         queue = wire.create("q")
         assert room_of(wire, ask_for_room(wire, queue, sender=1, size=16 * MIB))["granted"]
@@ -272,7 +272,7 @@ def test_a_small_promise_does_not_hold_up_the_largest_write():
         asked = ask_for_room(wire, queue, sender=sender, size=size, seconds=0.2)
         return room_of(wire, asked)["granted"]
 
-    with World("n1", buffer_bytes=2 * MIB) as world:
+    with ServerCluster("n1", buffer_bytes=2 * MIB) as world:
         wire = world.connect()
         queue = wire.create("q")
         assert is_granted(0, 1)

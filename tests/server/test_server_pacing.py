@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 from support.secured_world import SecuredWorld
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq import AsyncClient
 from raftq.errors import Busy
@@ -70,7 +70,7 @@ def test_a_flood_of_six_partitions_is_paced_only_beside_another_queue(peaks, nei
         using.cancel()
         await asyncio.wait([using])
 
-    with World(groups=3) as world:
+    with ServerCluster(groups=3) as world:
         world.carry_out(scenario)
     assert len(peaks) > 20
     assert (max(peaks) == 1) == (neighbour in {"sends", "receives"})
@@ -92,7 +92,7 @@ def test_paced_publishes_are_stored_once_and_in_order_across_a_leader_change(pea
             raft.become_follower(raft.term, 0)
         assert [receipt.offset for receipt in await sending] == list(range(1, len(BODIES) + 1))
 
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         leader = world.leader(1)
         raft = world.group(leader, 1).raft
         world.carry_out(scenario)
@@ -117,7 +117,7 @@ def test_several_clients_share_one_window_and_all_finish(peaks):
             await floods
         assert (await client.describe_queue("flood")).ready == 750
 
-    with World(groups=3) as world:
+    with ServerCluster(groups=3) as world:
         world.carry_out(scenario)
     assert max(peaks) == 1
 

@@ -2,7 +2,7 @@
 
 import pytest
 from support.server_moves import cancel, finished, groups_of, held_at_fence, move, start_move
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq import AsyncClient
 
@@ -80,7 +80,7 @@ def test_a_move_survives_the_loss_of_all_nodes(phase):
         assert (await finished(client, moves[0]))["phase"] == "switched"
         assert await drain(world, "q") == BODIES
 
-    with World() as world:
+    with ServerCluster() as world:
         moves = []
         world.carry_out(begin)
         world.until(has_reached)

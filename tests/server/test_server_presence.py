@@ -6,7 +6,7 @@ Method: whole nodes on simulated machines; one of them says nonsense to the boar
 from random import Random
 
 import pytest
-from support.server_world import NAMES, World, bodies_of
+from support.server_world import NAMES, ServerCluster, bodies_of
 
 from raftq.presence.library import SyncObjEngine
 from raftq.wire import presence_messages
@@ -17,7 +17,7 @@ BEGIN_SECONDS = 6
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         world.client = world.connect("n1")
         world.queue = world.client.create("q", partitions=3)
         world.run(BEGIN_SECONDS)

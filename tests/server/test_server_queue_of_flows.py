@@ -6,7 +6,7 @@ Method: a whole node on a simulated machine. A queue of another name gets the sa
 import asyncio
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 FLOWS, OTHER = "shop.raftq-flows", "shop.default"
 COUNT = 12
@@ -15,7 +15,7 @@ OLD_SECONDS = 30
 
 @pytest.fixture
 def world():
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         yield world
         assert world.failures == []
 

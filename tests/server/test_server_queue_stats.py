@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from rich.console import Console
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq import AccessDenied, Client, QueueNotFound
 from raftq.cli.queues.top import ClusterSnapshot, render
@@ -41,7 +41,7 @@ def test_counts_rates_and_unavailable_partitions():
         assert (await client.queue_stats())[0].unavailable_partitions == 3
         assert {"!jobs", "n2 DOWN"} <= set(await screen(client, 24))
 
-    with World() as world:
+    with ServerCluster() as world:
         world.carry_out(scenario)
         world.kill("n2")
         world.kill("n3")
@@ -61,7 +61,7 @@ def test_dead_letters_include_the_dead_letter_queue():
         assert (await client.queue_stats("jobs"))[0].dead_letter_queue_depth == 3
         assert "jobs 0 0 0 3 - 0 0 1" in await screen(client, 24)
 
-    with World() as world:
+    with ServerCluster() as world:
         world.carry_out(scenario)
 
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 from support.kept_files import TUNING, age, check_all_is_there
-from support.server_world import SECOND, World
+from support.server_world import SECOND, ServerCluster
 
 from raftq.backoff import Backoff
 from raftq.env import NotOpenedError
@@ -68,7 +68,7 @@ def restart(world, name, errors):
 
 @pytest.mark.parametrize("call", CALLS)
 def test_on_a_single_server_that_writes_compacts_and_restarts(call, monkeypatch):
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.leader(1)
         errors = FirstCallErrors(world, "n1", call, monkeypatch)
         world.carry_out(age)
@@ -87,7 +87,7 @@ def test_on_a_follower_that_catches_up_from_a_snapshot(call, monkeypatch):
     monkeypatch.setattr(
         transfers, "_BACKOFF_MICROS", Backoff(first=ERROR_MICROS, limit=ERROR_MICROS)
     )
-    with World(groups=1, tuning=TUNING) as world:
+    with ServerCluster(groups=1, tuning=TUNING) as world:
         world.leader(1)
         world.kill("n3")
         world.carry_out(age)

@@ -8,7 +8,7 @@ import pytest
 from support.kept_files import EVENTS, TUNING, age, check_all_is_there, find, kept_paths
 from support.lost_majority import Offline
 from support.replacing import ask, wiped
-from support.server_world import NAMES, SECOND, World
+from support.server_world import NAMES, SECOND, ServerCluster
 
 from raftq.errors import RaftqError
 from raftq.host.repair import rereader
@@ -101,7 +101,7 @@ def wait_until_healthy(world, seconds=10):
 
 
 def with_orders(*names):
-    world = World(*names, groups=1, tuning=PLAIN)
+    world = ServerCluster(*names, groups=1, tuning=PLAIN)
     world.carry_out(send_orders)
     world.run(1)
     return world
@@ -189,7 +189,7 @@ def test_a_node_that_cannot_list_its_directory_still_reports_its_status(monkeypa
     def refuse(*_):
         raise OSError(errno.EIO, "Input/output error")
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.leader(1)
         monkeypatch.setattr(SimDisk, "names", refuse)
         [warning] = world.connect("n1").control(do="status")["warnings"]
@@ -237,7 +237,7 @@ def test_a_whole_unreadable_segment_is_fetched_and_its_patch_is_read_again():
 
 @CLUSTERS
 def test_unreadable_kept_files_lose_no_settled_message(names):
-    with World(*names, groups=1, tuning=TUNING) as world:
+    with ServerCluster(*names, groups=1, tuning=TUNING) as world:
         world.carry_out(settle_and_age)
         world.run(5)
         for disk, log in zip(disks(world), logs(world), strict=True):
@@ -266,14 +266,14 @@ def with_unreadable_kept_files(world):
 
 
 def test_a_node_that_reads_no_repaired_kept_file_back_stops():
-    with World(groups=1, tuning=TUNING) as world:
+    with ServerCluster(groups=1, tuning=TUNING) as world:
         with_unreadable_kept_files(world)
         world.until(lambda: world.failures, 2 * EXIT_SECONDS)
         assert "check the disk" in str(world.failures[0])
 
 
 def test_repairs_that_cannot_be_read_back_do_not_pile_up():
-    with World(groups=1, tuning=TUNING) as world:
+    with ServerCluster(groups=1, tuning=TUNING) as world:
         disk = with_unreadable_kept_files(world)
         before = len(kept_paths(disk))
         world.run(EXIT_SECONDS - 2)
@@ -292,7 +292,7 @@ def test_a_single_server_outlives_a_bad_sector_that_has_only_settled_messages(mo
             raise OSError(errno.EIO, "Input/output error")
         return real(file, position, length)
 
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(settle_and_age)
         world.run(5)
         [disk], [log] = disks(world), logs(world)
@@ -309,7 +309,7 @@ def test_a_single_server_outlives_a_bad_sector_that_has_only_settled_messages(mo
 
 
 def test_unreadable_entries_are_not_compacted_away_on_all_nodes():
-    with World(groups=1, tuning=TUNING) as world:
+    with ServerCluster(groups=1, tuning=TUNING) as world:
         world.leader(1)
         keepers = [world.group(name, 1).maintenance.retention._keeper for name in NAMES]
         for keeper in keepers:
@@ -331,7 +331,7 @@ def test_unreadable_entries_are_not_compacted_away_on_all_nodes():
 
 
 def test_a_follower_keeps_unreadable_entries_that_its_peers_have_truncated():
-    with World(groups=1, tuning=TUNING) as world:
+    with ServerCluster(groups=1, tuning=TUNING) as world:
         name = next(name for name in NAMES if name != world.leader(1))
         group, disk = world.group(name, 1), world.machines[name].disk
         keeper = group.maintenance.retention._keeper
@@ -403,7 +403,7 @@ def test_a_recovery_leaves_a_bad_sector_of_a_kept_file_behind(monkeypatch, body)
         recover.decide(environment, identity, reports, [1])
         recover.finish(environment)
 
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(settle_and_age)
         world.run(5)
         world.kill("n1")
@@ -425,7 +425,7 @@ def test_a_recovery_leaves_a_bad_sector_of_a_kept_file_behind(monkeypatch, body)
 
 @pytest.mark.parametrize("part", ["", "segment-", "snapshot-", "horizon", ".kept"])
 def test_an_error_at_the_start_changes_nothing(part):
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(age)
         world.run(5)
         world.kill("n1")
@@ -485,7 +485,7 @@ def test_a_lasting_error_at_the_start_is_repaired_from_the_peers(bad_sectors, or
 
 @pytest.mark.parametrize("name", ["n1", "n3"], ids=["coordinator", "member"])
 def test_an_error_while_a_cluster_forms_passes(name, caplog):
-    with World(groups=1, start=False) as world:
+    with ServerCluster(groups=1, start=False) as world:
         disk = world.machines[name].disk
         disk.unreadable.add("group-0/")
         world.start()
@@ -497,7 +497,7 @@ def test_an_error_while_a_cluster_forms_passes(name, caplog):
 
 
 def test_an_error_while_a_replacement_is_adopted_passes():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         wait_until_healthy(world)
         wiped(world, "n3")
         disk = world.machines["n3"].disk
@@ -524,7 +524,7 @@ def flip_snapshots(disk, count):
 @pytest.mark.soak_cases("newest")
 @pytest.mark.parametrize("fault", ["newest", "all", "read error"])
 def test_a_rejected_snapshot_is_replaced_in_an_idle_group(fault, caplog):
-    with World(groups=1, tuning=TUNING) as world:
+    with ServerCluster(groups=1, tuning=TUNING) as world:
         world.leader(1)
         world.kill("n3")
         world.carry_out(age)
@@ -550,7 +550,7 @@ def test_a_rejected_snapshot_is_replaced_in_an_idle_group(fault, caplog):
 
 
 def test_a_leader_that_can_read_no_snapshot_lets_another_send_one():
-    with World(groups=1, tuning=TUNING) as world:
+    with ServerCluster(groups=1, tuning=TUNING) as world:
         world.leader(1)
         world.kill("n3")
         world.carry_out(age)
@@ -574,7 +574,7 @@ def test_an_error_while_a_received_snapshot_is_loaded_passes(monkeypatch):
 
     monkeypatch.setattr("raftq.raft.log.CACHED_LOG_BYTES", 20_000)
     monkeypatch.setattr(SnapshotWriter, "verify", fail_after_verifying)
-    with World(groups=1, tuning=TUNING) as world:
+    with ServerCluster(groups=1, tuning=TUNING) as world:
         world.leader(1)
         world.kill("n3")
         disk = world.machines["n3"].disk
@@ -589,7 +589,7 @@ def test_an_error_while_a_received_snapshot_is_loaded_passes(monkeypatch):
 
 
 def test_a_snapshot_that_a_repair_rejects_is_replaced_on_a_follower(caplog):
-    with World(groups=1, tuning=TUNING) as world:
+    with ServerCluster(groups=1, tuning=TUNING) as world:
         world.carry_out(age)
         world.run(5)
         for name in "n1", "n3":

@@ -6,7 +6,7 @@ import random
 import pytest
 from support.backup_world import back_up, drain, in_new_cluster, new_repository, run
 from support.server_moves import move
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.standby_world import Sites
 
 import raftq
@@ -37,7 +37,7 @@ def small_pages(monkeypatch):
 
 
 def alone(scenario):
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, scenario)
 
 
@@ -89,7 +89,7 @@ def test_pages_follow_each_other_in_both_directions(compression):
 
 
 def test_followers_have_the_index_and_keep_it_through_a_restart():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         run(world, fill)
         for name in list(world.nodes):
             before = runs(disk_of(world, name))
@@ -127,7 +127,7 @@ def test_a_restart_builds_the_index_again_only_for_other_messages(change, monkey
     def of_whole_batch(batch, _offset):
         return read_header(batch.data).checksum
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         with monkeypatch.context() as patch:
             if change == "older run":
                 patch.setattr(index, "checksum_at", of_whole_batch)
@@ -158,7 +158,7 @@ DAMAGE = {
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("kind", DAMAGE)
 def test_a_damaged_index_is_built_again(kind, restarts):
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, fill)
         DAMAGE[kind](disk_of(world), min(runs(disk_of(world))))
         if restarts:
@@ -168,7 +168,7 @@ def test_a_damaged_index_is_built_again(kind, restarts):
 
 
 def test_keys_are_read_while_no_run_can_be_written(monkeypatch):
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         disk, real = disk_of(world), disk_of(world).open
 
         def full(path, *, create=False):
@@ -198,7 +198,7 @@ def test_versions_survive_a_trim_moves_and_a_restore():
             await check(client, first)
         await asyncio.sleep(2)
 
-    with World("n1", groups=3) as world:
+    with ServerCluster("n1", groups=3) as world:
         run(world, scenario)
         assert runs(disk_of(world)) == []
         back_up(world, repository)
@@ -213,7 +213,7 @@ def test_a_queue_that_is_created_again_starts_empty():
         assert await client.read_key("log", b"hot") == raftq.KeyHistory([], None)
         await asyncio.sleep(1)
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, scenario)
         assert runs(disk_of(world)) == []
 
@@ -299,7 +299,7 @@ def test_tail_decrypts_the_history_and_then_follows_without_repeats(monkeypatch)
                 await client.send("log", b"%d" % (number + 1), key=b"a")
         await tail.aclose()
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         world.carry_out(scenario, encryption_keys={"log": bytes(32)})
 
 
@@ -347,7 +347,7 @@ def test_a_replaced_replica_builds_its_index_from_kept_files():
         await asyncio.sleep(5)
         await check(client)
 
-    with World(groups=1, tuning=tuning) as world:
+    with ServerCluster(groups=1, tuning=tuning) as world:
         run(world, age)
         world.kill("n1")
         world.wipe("n1", below="group-1/")
@@ -366,7 +366,7 @@ def index_bytes(world):
 
 def test_a_trim_within_a_run_frees_its_rows(monkeypatch):
     monkeypatch.setattr(index, "TAIL_ROWS", len(KEYS))
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, fill)
         run(world, lambda client: client.trim("log", before=5_800))
         world.run(2)
@@ -396,7 +396,7 @@ def test_settled_messages_behind_a_dead_letter_cost_no_pages_and_no_rows(monkeyp
         await asyncio.sleep(5)
         assert await bodies(client, b"a") == [b"1", b"2"]
 
-    with World("n1", groups=1, tuning=tuning) as world:
+    with ServerCluster("n1", groups=1, tuning=tuning) as world:
         run(world, work)
         assert 0 < index_bytes(world) < PAGE_BYTES
 

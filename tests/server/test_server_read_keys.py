@@ -5,7 +5,7 @@ import random
 
 import pytest
 from support.secured_world import SecuredWorld
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.batch import key_hash
 from raftq.errors import AccessDenied, InvalidArgument, ProtocolError, ReplicaDamaged
@@ -20,7 +20,7 @@ KEYS = [b"%d" % number for number in range(60)]
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         yield world
         assert world.failures == []
 

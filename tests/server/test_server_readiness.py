@@ -3,7 +3,7 @@
 import logging
 
 import pytest
-from support.server_world import NAMES, World
+from support.server_world import NAMES, ServerCluster
 
 from raftq.embedded.readiness import not_ready
 
@@ -11,7 +11,7 @@ from raftq.embedded.readiness import not_ready
 @pytest.mark.parametrize("outage", ["restart", "partition"])
 def test_a_follower_is_not_ready_until_it_has_caught_up(outage, caplog):
     caplog.set_level(logging.INFO, "raftq")
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         leader = world.leader(1)
         wire = world.connect(leader)
         queue = wire.create("jobs")

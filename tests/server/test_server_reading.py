@@ -3,7 +3,7 @@
 from collections import Counter
 
 import pytest
-from support.server_world import SECOND, World, bodies_of, read_bodies
+from support.server_world import SECOND, ServerCluster, bodies_of, read_bodies
 
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotFound
 from raftq.host.tuning import Tuning
@@ -16,7 +16,7 @@ DIFFERENCE = SECOND // 2
 
 @pytest.fixture(scope="module")
 def world():
-    with World(tuning=Tuning(expire_micros=500_000)) as world:
+    with ServerCluster(tuning=Tuning(expire_micros=500_000)) as world:
         yield world
         assert world.failures == []
 

@@ -1,7 +1,7 @@
 """Waiting receives, sessions, and what goes back when a client goes."""
 
 import pytest
-from support.server_world import World, bodies_of, receive_request
+from support.server_world import ServerCluster, bodies_of, receive_request
 
 from raftq.errors import InvalidArgument, SessionExpired
 from raftq.wire import requests
@@ -14,7 +14,7 @@ LONG = 20_000_000
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         world.client = world.connect("n1")
         world.queue = world.client.create("q", partitions=1)
         world.number = world.queue["partitions"][0]["group"]

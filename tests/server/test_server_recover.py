@@ -6,7 +6,7 @@ from any_node import begun, publish_somewhere
 from support.growing_world import Growing
 from support.lost_majority import GROUPS, Offline, lose_all_but
 from support.replacing import ask, has_replaced, restore, wait_until_changed
-from support.server_world import NAMES, World, read_bodies
+from support.server_world import NAMES, ServerCluster, read_bodies
 from support.small_segments import SMALL
 
 from raftq import AsyncClient
@@ -28,7 +28,7 @@ from raftq.storage.walk import Condition, SegmentWalk
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         yield world
 
 
@@ -165,7 +165,7 @@ def test_a_node_does_not_start_before_it_is_finished(world):
 @pytest.mark.parametrize("is_amnesiac", [False, True])
 def test_a_crash_anywhere_leaves_old_or_new(is_power_lost, is_amnesiac, monkeypatch):
     """Every operation of the disk is cut, by a kill or by a power loss."""
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         queue = begun(world)
         world.until(lambda: world.digests_agree(1))  # n1 may be the deferred follower.
         lose_all_but(world, "n1")

@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 
 import pytest
-from support.server_world import CLIENT_PORT, NAMES, World
+from support.server_world import CLIENT_PORT, NAMES, ServerCluster
 
 from raftq.client.client import AsyncClient
 from raftq.embedded.readiness import not_ready
@@ -15,7 +15,7 @@ QUEUES = [f"q{number}" for number in range(5)]
 @contextmanager
 def with_a_refused_node():
     """A cluster with queues, whose n3 lost its directory and was not replaced yet."""
-    with World() as world:
+    with ServerCluster() as world:
         for name in QUEUES:
             world.connect("n1").create(name)
         world.kill("n3")

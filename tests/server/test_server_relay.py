@@ -4,7 +4,7 @@ import pytest
 from relay_world import Caller, fenced, move
 from support import server_moves
 from support.secured_world import SecuredWorld
-from support.server_world import Session, World, bodies_of, read_bodies
+from support.server_world import ServerCluster, Session, bodies_of, read_bodies
 
 from raftq.errors import AccessDenied, Busy, QueueNotFound, SessionExpired, TransactionAborted
 from raftq.queue.moving.guests import guest_id, origin_of
@@ -176,7 +176,7 @@ def test_a_reattached_session_keeps_its_guests_until_it_is_closed(caller, world)
 def test_a_session_outlives_its_idle_time_while_a_guest_may_hold_messages(monkeypatch):
     monkeypatch.setattr("raftq.queue.administration.tick.SESSION_EXPIRES_MICROS", 5 * SECOND)
     monkeypatch.setattr("raftq.queue.state.group.SESSION_EXPIRES_MICROS", 5 * SECOND)
-    with World("n1", groups=3) as world:
+    with ServerCluster("n1", groups=3) as world:
         caller = Caller(world.connect(), "q", visibility_timeout=600)
         caller.publish(b"slow")
         held = caller.receive()

@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 from support.server_moves import finished, groups_of, start_move
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq import AsyncClient
 from raftq.client.transport import pool
@@ -20,7 +20,7 @@ CASES = [(False, "crash", 1), (True, "transfer", 1)] + [
 ]
 
 
-class RestartingWorld(World):
+class RestartingWorld(ServerCluster):
     def __init__(self, **options):
         self.configs = {}
         super().__init__(**options)

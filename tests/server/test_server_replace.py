@@ -13,7 +13,7 @@ from support.replacing import (
     wait_until_changed,
     wiped,
 )
-from support.server_world import NAMES, World, read_bodies
+from support.server_world import NAMES, ServerCluster, read_bodies
 
 from raftq.errors import InvalidArgument
 from raftq.metadata import CreateGroup, ReplicaWork, encode
@@ -24,7 +24,7 @@ from raftq.sim.environment.disk import UNLIMITED_BYTES, SimulatedCrash
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         yield world
 
 
@@ -241,7 +241,7 @@ def test_a_replica_that_forgot_is_kept_as_long_as_nobody_leads(world):
 def test_kills_at_any_moment_of_a_replacement_are_harmless(seed):
     """Whoever dies, the leader of group 0, a group's, or the new node: it goes on when it is back."""
     choose = random.Random(seed)
-    with World(seed=seed + 100) as world:
+    with ServerCluster(seed=seed + 100) as world:
         queue = begun(world)
         victim = choose.choice(NAMES)
         wiped(world, victim)
@@ -270,7 +270,7 @@ def test_kills_at_any_moment_of_a_replacement_are_harmless(seed):
 @pytest.mark.parametrize("seed", range(4))
 def test_a_new_directory_that_is_lost_too_is_replaced_again(seed):
     choose = random.Random(seed)
-    with World(seed=seed + 200) as world:
+    with ServerCluster(seed=seed + 200) as world:
         queue = begun(world)
         wiped(world, "n3")
         ask(world, "n3")
@@ -288,7 +288,7 @@ def test_a_new_directory_that_is_lost_too_is_replaced_again(seed):
 def test_two_nodes_are_replaced_at_once_and_the_slower_one_gets_another_id():
     """Ids ascend within a group: one that comes too late for its own is given the next."""
     names = ("n1", "n2", "n3", "n4", "n5")
-    with World(*names, groups=1) as world:
+    with ServerCluster(*names, groups=1) as world:
         world.connect("n1").create("q")
         leader = world.leader(0)
         world.connect(leader).control(do="configure_cluster", replication_factor=5)

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 from scraping import Scraper
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.embedded import metrics
 from raftq.errors import ProtocolError, QueueNotFound
@@ -13,7 +13,7 @@ from raftq.server.handlers.coalesce import CoalescedPublishes
 
 @pytest.fixture
 def world():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         world.queue = world.connect().create("jobs")
         world.run(1)
         yield world
@@ -92,7 +92,7 @@ def test_errors_count_once_and_clients_cannot_invent_labels(world):
 @pytest.mark.parametrize(("limit", "exported"), [(None, float("inf")), (2**29, 2**29)])
 def test_the_process_and_its_memory_limit_are_exported(monkeypatch, limit, exported):
     monkeypatch.setattr(metrics, "memory_limit", lambda: limit)
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         scraper = scrape(world)
     assert scraper.values("container_memory_limit_bytes") == [exported]
     values = {sample.name: sample.value for sample in scraper.samples}

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from support.kept_files import TUNING
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.host.repair import fetch
 from raftq.host.repair.serve import RepairServer
@@ -111,7 +111,7 @@ def fail_reads_of(body, monkeypatch):
 @pytest.mark.parametrize("restarts", [False, True])
 def test_two_survivors_that_each_lack_a_stretch_serve_everything(monkeypatch, compaction, restarts):
     tuning, backlog = COMPACTIONS[compaction]
-    with World(groups=1, tuning=tuning) as world:
+    with ServerCluster(groups=1, tuning=tuning) as world:
         outages = Outages(world, monkeypatch, backlog)
         outages.withheld.update(world.names)
         world.kill(outages.first)
@@ -135,7 +135,7 @@ def test_a_message_whose_commit_its_only_follower_never_learned_survives(
     monkeypatch, compaction, has_read_errors
 ):
     tuning, backlog = COMPACTIONS[compaction]
-    with World(groups=1, tuning=tuning) as world:
+    with ServerCluster(groups=1, tuning=tuning) as world:
         outages = Outages(world, monkeypatch, backlog)
         outages.withheld.update(world.names)
         world.kill(outages.first)
@@ -167,7 +167,7 @@ def test_a_message_whose_commit_its_only_follower_never_learned_survives(
 
 def test_a_returning_follower_downloads_only_what_it_missed_and_drops_its_reset(monkeypatch):
     tuning, backlog = COMPACTIONS["packing"]
-    with World(groups=1, tuning=tuning) as world:
+    with ServerCluster(groups=1, tuning=tuning) as world:
         outages = Outages(world, monkeypatch, backlog)
         world.run(1)
         world.kill(outages.first)

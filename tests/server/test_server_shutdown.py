@@ -1,7 +1,7 @@
 """Between two leaders: requests that wait for the next one, a planned stop, a full disk."""
 
 import pytest
-from support.server_world import NAMES, World, read_bodies
+from support.server_world import NAMES, ServerCluster, read_bodies
 
 from raftq.limits import DISK_RESERVE_BYTES, MIB
 from raftq.raft import Role
@@ -13,7 +13,7 @@ from raftq.wire.frames import FrameKind
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         yield world
 
 

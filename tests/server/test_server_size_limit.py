@@ -6,7 +6,7 @@ from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
-from support.server_world import SECOND, SHORT_LOGS, World
+from support.server_world import SECOND, SHORT_LOGS, ServerCluster
 
 from raftq.batch import CODECS
 from raftq.errors import Busy
@@ -22,7 +22,7 @@ EVENTS = 50
 
 @pytest.fixture
 def world():
-    with World("n1", tuning=EXPIRING) as world:
+    with ServerCluster("n1", tuning=EXPIRING) as world:
         yield world
 
 
@@ -114,7 +114,7 @@ def test_erasure_expires_nothing_of_a_full_log_whichever_replica_leads(sent_with
     async def check(client):
         assert await offsets_after_expiry(client) == others
 
-    with World(groups=1, tuning=ERASING) as world:
+    with ServerCluster(groups=1, tuning=ERASING) as world:
         world.carry_out(erase)
         for name in world.names:
             world.kill(name)
@@ -137,7 +137,7 @@ def test_the_limit_applies_to_what_is_left_after_a_deletion(tuning, compression)
         await send_events(client, 2)
         assert 5.5 * EVENTS <= (await offsets_after_expiry(client))[0] <= 6 * EVENTS
 
-    with World("n1", tuning=tuning) as world:
+    with ServerCluster("n1", tuning=tuning) as world:
         world.carry_out(scenario)
 
 
@@ -241,7 +241,7 @@ def test_the_trimmed_part_of_a_batch_does_not_count(tuning):
         await client.send("q", bytes(1_600))
         assert await offsets_after_expiry(client) == [200, 201]
 
-    with World("n1", tuning=tuning) as world:
+    with ServerCluster("n1", tuning=tuning) as world:
         world.carry_out(scenario)
 
 
@@ -254,7 +254,10 @@ def test_erasure_does_not_make_a_leader_read_a_log_without_removals():
             await asyncio.sleep(2)
         assert await offsets_after_expiry(client) == list(range(6, 12))
 
-    with World("n1", tuning=ERASING) as world, patch.object(RetainedSize, "_extend") as extend:
+    with (
+        ServerCluster("n1", tuning=ERASING) as world,
+        patch.object(RetainedSize, "_extend") as extend,
+    ):
         world.carry_out(scenario)
     extend.assert_not_called()
 

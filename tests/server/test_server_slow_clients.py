@@ -5,7 +5,7 @@ import random
 
 import pytest
 from support.secured_world import SecuredWorld
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.errors import NoQuorum, Timeout
 from raftq.limits import CLIENT_BYTES_PER_SECOND_MIN, MIB
@@ -46,7 +46,7 @@ def connections_made(world):
 
 @pytest.fixture
 def world():
-    with World("n1") as one:
+    with ServerCluster("n1") as one:
         yield one
 
 
@@ -215,7 +215,7 @@ def test_a_call_that_runs_out_of_time_repeats_what_the_node_finds_slow(monkeypat
         with pytest.raises(error, match="within 8 s: node n2 has a slow disk; raise `timeout`"):
             await client.create_queue("other")
 
-    with World() as world:
+    with ServerCluster() as world:
         world.carry_out(scenario, timeout=8)
 
 

@@ -1,7 +1,7 @@
 """One peer's slow links lengthen only the waits that depend on that peer."""
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.errors import Busy
 from raftq.ids import METADATA_GROUP
@@ -17,7 +17,7 @@ from raftq.wire.frames import FrameKind
 @pytest.fixture
 def cluster():
     """The world, and the leader, a fast follower and a slow follower of group 0."""
-    with World("n1", "n2", "n3") as world:
+    with ServerCluster("n1", "n2", "n3") as world:
         world.run(2)
         leader = world.leader(METADATA_GROUP)
         fast, slow = (name for name in world.nodes if name != leader)

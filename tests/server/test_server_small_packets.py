@@ -1,7 +1,7 @@
 """A link that passes only small packets is a cut link, and one that is only slow is not."""
 
 import pytest
-from support.server_world import NAMES, SECOND, World, read_bodies
+from support.server_world import NAMES, SECOND, ServerCluster, read_bodies
 
 from raftq.embedded.readiness import not_ready
 from raftq.host.transport.peers import Peers
@@ -64,7 +64,7 @@ def settled(world):
 
 @directions("from the dialler", "to the dialler")
 def test_an_idle_link_is_tunnelled_until_it_carries_large_packets_again(pairs):
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         settled(world)
         limit(world, pairs)
         world.until(lambda: is_tunnelled(world), 5)
@@ -84,7 +84,7 @@ def test_an_idle_link_is_tunnelled_until_it_carries_large_packets_again(pairs):
 @pytest.mark.parametrize("size", [1_400, 100], ids=["greetings pass", "as with TLS, none passes"])
 @directions("both")
 def test_a_cluster_forms_over_such_a_link(pairs, size):
-    with World(groups=1, start=False) as world:
+    with ServerCluster(groups=1, start=False) as world:
         limit(world, pairs, size)
         world.start()
         world.until(lambda: is_tunnelled(world), 6)
@@ -94,7 +94,7 @@ def test_a_cluster_forms_over_such_a_link(pairs, size):
 
 @directions("to the dialler")
 def test_jumbo_packets_are_tested_too(pairs):
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         settled(world)
         limit(world, pairs, 8_500)
         for end in ends(world):
@@ -105,7 +105,7 @@ def test_jumbo_packets_are_tested_too(pairs):
 
 @pytest.mark.parametrize("name", ["n1", pytest.param("n2", marks=pytest.mark.soak)])
 def test_an_end_restarts(name):
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         settled(world)
         limit(world, DIRECTIONS["both"])
         world.until(lambda: is_tunnelled(world), 5)
@@ -118,7 +118,7 @@ def test_an_end_restarts(name):
 
 @directions("both")
 def test_without_a_third_node_both_ends_name_the_fault(pairs):
-    with World("n1", "n2", groups=1) as world:
+    with ServerCluster("n1", "n2", groups=1) as world:
         settled(world)
         limit(world, pairs)
         world.until(lambda: all(end.is_cut for end in ends(world)), 30)
@@ -131,7 +131,7 @@ def test_without_a_third_node_both_ends_name_the_fault(pairs):
     ("delay_micros", "bytes_per_second"), [(1_000, 32_000), (100_000, 125_000)]
 )
 def test_a_slow_link_is_not_cut_even_when_it_is_dialled_again(delay_micros, bytes_per_second):
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         settled(world)
         for pair in DIRECTIONS["both"]:
             world.fabric.lines[pair] = SimSlowLink(
@@ -164,7 +164,7 @@ def older(request, monkeypatch):
 
 
 def test_large_packets_from_a_peer_that_never_pads_are_tried_ever_more_rarely(older):
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         settled(world)
         limit(world, [(older, "n2" if older == "n1" else "n1")])
         world.until(lambda: is_tunnelled(world), 6)
@@ -179,7 +179,7 @@ def test_large_packets_from_a_peer_that_never_pads_are_tried_ever_more_rarely(ol
 
 
 def test_a_peer_that_never_pads_is_not_cut_off_for_pausing_twice(older):
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         settled(world)
         link = ends(world)[1 if older == "n1" else 0]
         for _ in range(2):

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from support.server_world import World, read_bodies
+from support.server_world import ServerCluster, read_bodies
 from support.small_segments import COUNT, FILLING, KIB, SMALL, body, come_and_go, consume, publish
 
 from raftq.storage.group_log import Condition
@@ -11,7 +11,7 @@ from raftq.storage.group_log import Condition
 
 @pytest.fixture
 def world():
-    with World(groups=1, tuning=SMALL) as made:
+    with ServerCluster(groups=1, tuning=SMALL) as made:
         made.leader(1)
         yield made
 
@@ -46,7 +46,7 @@ def test_one_old_message_pins_itself_and_not_what_came_after_it(world):
 
 def test_a_follower_with_little_room_lets_go_whatever_its_leader_keeps():
     sizes = replace(SMALL.sizes, pressed_bytes=8 * KIB * KIB)
-    with World(groups=1, tuning=replace(SMALL, sizes=sizes)) as world:
+    with ServerCluster(groups=1, tuning=replace(SMALL, sizes=sizes)) as world:
         leader = world.leader(1)
         wire = world.connect()
         queue = wire.create("jobs")

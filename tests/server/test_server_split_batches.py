@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 from support.server_moves import groups_of, move
-from support.server_world import CLIENT_PORT, SECOND, World
+from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 
 from raftq.host.history import AuditHistory
 from raftq.host.tuning import Tuning
@@ -107,7 +107,7 @@ async def check_dead_letters(client):
     "options", [{}, {"compression": "zstd"}, {"encrypted": True}], ids=["plain", "zstd", "sealed"]
 )
 def test_dead_letters_do_not_keep_their_batches(options):
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         age(world, **options)
         world.until(lambda: stored(world) == SINGLES, 30)
         assert world.group("n1", 1).log.kept.stored_bytes < 3 * len(FAILED) * BODY_BYTES
@@ -119,7 +119,7 @@ def test_dead_letters_do_not_keep_their_batches(options):
 
 
 def test_a_backlog_that_is_kept_whole_shrinks_once_it_is_consumed():
-    with World("n1", groups=1, tuning=PASSES_ALL) as world:
+    with ServerCluster("n1", groups=1, tuning=PASSES_ALL) as world:
         world.carry_out(send)
         world.carry_out(fill_log)
         world.until(lambda: stored(world) == WHOLE, 30)
@@ -129,7 +129,7 @@ def test_a_backlog_that_is_kept_whole_shrinks_once_it_is_consumed():
 
 
 def test_a_batch_whose_first_message_is_live_stays_whole():
-    with World("n1", groups=1, tuning=PASSES_ALL) as world:
+    with ServerCluster("n1", groups=1, tuning=PASSES_ALL) as world:
         age(world, failed=range(0, BATCHES * COUNT, COUNT))
         world.until(lambda: stored(world) == WHOLE, 30)
         world.run(3)
@@ -140,7 +140,7 @@ def test_a_batch_whose_first_message_is_live_stays_whole():
 
 
 def test_nothing_is_split_until_the_nodes_are_at_level_6():
-    with World("n1", groups=1, tuning=PASSES_ALL, max_feature_level=5) as world:
+    with ServerCluster("n1", groups=1, tuning=PASSES_ALL, max_feature_level=5) as world:
         age(world)
         world.until(lambda: stored(world) == WHOLE, 30)
         world.run(3)
@@ -172,7 +172,7 @@ def test_a_single_is_retried_forwarded_and_explained():
             forwarded += await client.receive("failed", max_messages=100, wait=5)
         assert sorted(each.body for each in forwarded) == sorted(map(body, FAILED))
 
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(send)
         world.carry_out(postpone)
         world.until(lambda: stored(world) == SINGLES, 30)
@@ -182,7 +182,7 @@ def test_a_single_is_retried_forwarded_and_explained():
 
 def test_a_hold_inside_a_batch_keeps_the_rest_of_it():
     held_from = 3 * COUNT - 2
-    with World("n1", groups=1, tuning=PASSES_ALL) as world:
+    with ServerCluster("n1", groups=1, tuning=PASSES_ALL) as world:
         world.carry_out(send)
         hold = SetHold(key_of_jobs(world, "n1").queue, 0, "mirror", held_from, "west")
         propose = world.group("n1", 1).propose
@@ -195,7 +195,7 @@ def test_a_hold_inside_a_batch_keeps_the_rest_of_it():
 
 @pytest.mark.parametrize("is_split_peer_first", [True, False])
 def test_a_repair_from_a_split_and_a_whole_peer_stores_each_message_once(is_split_peer_first):
-    with World(groups=1, tuning=PASSES_ALL) as world:
+    with ServerCluster(groups=1, tuning=PASSES_ALL) as world:
         leader = world.leader(1)
         follower, victim = (name for name in world.names if name != leader)
         # A repair asks the leader last.
@@ -230,7 +230,7 @@ def test_a_replica_erases_its_kept_files_on_request():
     async def settle_first(client):
         await client.ack(await client.receive("jobs", max_messages=1, wait=5))
 
-    with World("n1", groups=1, tuning=PASSES_ALL) as world:
+    with ServerCluster("n1", groups=1, tuning=PASSES_ALL) as world:
         world.carry_out(lambda client: send(client, compression="none"))
         erase()  # There are no kept files yet.
         world.carry_out(fill_log)
@@ -247,7 +247,7 @@ def test_a_replica_erases_its_kept_files_on_request():
 def test_a_copy_speeds_up_while_the_log_grows():
     def seconds_to_copy(*, is_busy):
         sizes = Sizes(segment_bytes_first=4 * MIB, segment_bytes_max=4 * MIB)
-        with World("n1", groups=1, tuning=replace(PASSES_ALL, sizes=sizes)) as world:
+        with ServerCluster("n1", groups=1, tuning=replace(PASSES_ALL, sizes=sizes)) as world:
             wire = world.connect(world.leader(1))
             events = wire.create("events", retain="log")
             store = world.group("n1", 1).log.kept
@@ -273,7 +273,7 @@ def test_one_large_send_does_not_make_a_copy_take_many_steps_at_once(monkeypatch
     add = KeptWriter.add
     monkeypatch.setattr(KeptWriter, "add", counting)
     sizes = Sizes(segment_bytes_first=4 * MIB, segment_bytes_max=4 * MIB)
-    with World("n1", groups=1, tuning=replace(PASSES_ALL, sizes=sizes)) as world:
+    with ServerCluster("n1", groups=1, tuning=replace(PASSES_ALL, sizes=sizes)) as world:
         wire = world.connect(world.leader(1))
         events = wire.create("events", retain="log")
         store = world.group("n1", 1).log.kept
@@ -306,7 +306,7 @@ def test_scans_narrow_among_scattered_dead_letters(monkeypatch):
     found = []
     live = AuditHistory.live
     monkeypatch.setattr(AuditHistory, "live", counting)
-    with World("n1", groups=1, tuning=PASSES_ALL) as world:
+    with ServerCluster("n1", groups=1, tuning=PASSES_ALL) as world:
         world.carry_out(fail_every_fifth)
         world.carry_out(fill_log)
         world.until(lambda: sum(count for _, count in stored(world)) == 5_000, 30)
@@ -328,7 +328,7 @@ def test_a_large_entry_is_copied_in_several_steps(monkeypatch):
     copied = Counter()
     add = KeptWriter.add
     monkeypatch.setattr(KeptWriter, "add", counting)
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(import_as_one_entry)
         [(log, kept)] = [
             (group.log, kept)
@@ -414,7 +414,7 @@ def test_split_messages_behave_like_those_of_whole_batches():
     observations = []
     for level in 5, 6:
         seen = []
-        with World("n1", groups=1, tuning=PASSES_ALL, max_feature_level=level) as world:
+        with ServerCluster("n1", groups=1, tuning=PASSES_ALL, max_feature_level=level) as world:
             world.carry_out(send_and_settle)
             world.carry_out(fill_log)
             world.until(lambda: stored(world), 30)

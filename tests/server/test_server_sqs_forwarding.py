@@ -6,7 +6,7 @@ from collections import Counter
 from itertools import count
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 SEEDS = [
     0,
@@ -83,7 +83,7 @@ def test_each_failing_job_reaches_a_recreated_dead_letter_queue_once(seed):
         world.start(name)
         world.run(choose.uniform(0, 2))
 
-    with World(seed=seed, groups=3) as world:
+    with ServerCluster(seed=seed, groups=3) as world:
         world.carry_out(jobs.create, timeout=60)
         for _ in range(2):
             for _ in range(4):

@@ -4,7 +4,7 @@ import asyncio
 import pickle
 
 import pytest
-from support.server_world import CLIENT_PORT, NAMES, World
+from support.server_world import CLIENT_PORT, NAMES, ServerCluster
 
 from raftq.client.client import AsyncClient
 from raftq.client.queue_lookup import may_exist
@@ -29,7 +29,7 @@ def run_at(world, name, scenario, **options):
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         yield world
 
 

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq import AsyncClient
 from raftq.client.producing.identity import ProducerIdentity
@@ -14,7 +14,7 @@ from raftq.wire import operations as ops
 
 @pytest.fixture
 def world():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         yield world
 
 

@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 
 import pytest
-from support.server_world import CLIENT_PORT, NAMES, World
+from support.server_world import CLIENT_PORT, NAMES, ServerCluster
 
 from raftq import AsyncClient
 from raftq.queue.machine import QueueMachine
@@ -17,7 +17,7 @@ POISON = b"17"
 
 @pytest.fixture
 def world():
-    with World(groups=2) as world:
+    with ServerCluster(groups=2) as world:
         for group in (1, 2):
             machine = world.group(world.leader(group), group).machine
             world.until(lambda machine=machine: machine.level >= 2)

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from support.server_world import QUIET, World
+from support.server_world import QUIET, ServerCluster
 
 from raftq import levels
 from raftq.client.administration.queues import Administration
@@ -22,7 +22,7 @@ from raftq.wire.errors import NotLeader
 @pytest.fixture
 def world(monkeypatch):
     monkeypatch.setattr(sweeps, "STEP_SPANS", 2)
-    with World() as world:
+    with ServerCluster() as world:
         world.until(lambda: all(node.metadata.machine for node in world.nodes.values()))
         world.until(lambda: all(node.metadata.machine.level >= 3 for node in world.nodes.values()))
         # Some tests have short timeouts, which the start of the groups must not use up.

@@ -1,6 +1,6 @@
 """A node that has closed leaves nothing behind that would wake up later."""
 
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.server.controller.reconcile import Reconciler
 from raftq.wire import cbor, reading
@@ -18,7 +18,7 @@ def timers_left(world):
 
 
 def test_no_timer_outlives_its_node(monkeypatch):
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         client = world.connect("n1")
         queue = client.create("q", partitions=1)
         group = queue["partitions"][0]["group"]

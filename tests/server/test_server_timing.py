@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from support.server_world import QUIET, SHORT_LOGS, World
+from support.server_world import QUIET, SHORT_LOGS, ServerCluster
 
 from raftq import InvalidArgument
 from raftq.host.tuning import DEFAULT_TUNING, read_tuning
@@ -11,7 +11,7 @@ from raftq.host.tuning import DEFAULT_TUNING, read_tuning
 
 def slow_world(one_way_ms, election_timeout):
     timing = read_tuning(election_timeout, None, None).timing
-    world = World(start=False, groups=1, tuning=replace(SHORT_LOGS, timing=timing))
+    world = ServerCluster(start=False, groups=1, tuning=replace(SHORT_LOGS, timing=timing))
     micros = one_way_ms * 1_000
     world.fabric.set_latency(QUIET._replace(micros_min=micros, micros_max=micros + 5_000))
     world.start()

@@ -2,7 +2,7 @@
 
 import pytest
 from support.secured_world import SecuredWorld, verifier
-from support.server_world import RETRIABLE, World
+from support.server_world import RETRIABLE, ServerCluster
 
 from raftq.errors import InvalidArgument, QueueExists, QueueNotFound
 from raftq.metadata import RegisterNode, encode
@@ -29,7 +29,7 @@ def send(wire, **fields):
 
 
 def test_repeated_and_refused_requests_write_to_no_log():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         wire = world.connect("n2")
         repeatable = [
             {"do": "create_queue", "name": "jobs", "config": {}},
@@ -94,7 +94,7 @@ def test_repeated_grants_and_quotas_do_not_enter_the_metadata_log():
 
 
 def test_concurrent_creations_of_one_queue_write_one_command():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         wire = world.connect()
         wire.create("first")
         log = world.group(world.leader(0), 0).log
@@ -123,7 +123,7 @@ def test_concurrent_creations_of_one_queue_write_one_command():
     ids=lambda fields: fields["do"],
 )
 def test_a_replaced_leader_does_not_answer_from_its_own_copy(fields, monkeypatch):
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         world.connect().create("old")
         stale = world.leader(0)
         others = [name for name in world.names if name != stale]

@@ -4,7 +4,7 @@ import pytest
 from support.backup_world import back_up, drain, in_new_cluster, new_repository
 from support.secured_world import SecuredWorld
 from support.server_moves import move
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.standby_world import Sites, sync
 
 from raftq.calls.format import Call, encode
@@ -18,7 +18,7 @@ HOUR = 3_600
 
 @pytest.fixture
 def world():
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         yield world
         assert world.failures == []
 

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import nullcontext
 
 import pytest
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError, Timeout
 from raftq.limits import LOG_LEVEL, MAX_CURSORS
@@ -21,7 +21,7 @@ KEYS = [b"%d" % number for number in range(60)]
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with ServerCluster() as world:
         yield world
         assert world.failures == []
 

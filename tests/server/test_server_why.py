@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 
 import pytest
-from support.server_world import CLIENT_PORT, NAMES, SECOND, World
+from support.server_world import CLIENT_PORT, NAMES, SECOND, ServerCluster
 
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueNotFound
@@ -25,7 +25,7 @@ STILL_SECONDS = 7
 
 @pytest.fixture
 def world():
-    with World(groups=1) as world:
+    with ServerCluster(groups=1) as world:
         client = world.connect("n1")
         world.queue = client.create("q", partitions=2)
         world.number = world.queue["partitions"][0]["group"]
@@ -153,7 +153,7 @@ def reasons_behind(world, messages, *, config=None, **options):
 
 @pytest.mark.parametrize("options", [{}, {"delay_us": 3_600 * SECOND}])
 def test_a_full_window_names_the_held_level(options):
-    with World("n1", groups=1, max_feature_level=7) as world:
+    with ServerCluster("n1", groups=1, max_feature_level=7) as world:
         reason, _ = reasons_behind(world, 70_000, **options)
     assert (reason["code"], reason["facts"]["window"]) == ("key_blocked", 65_536)
     assert "below feature level 8" in reason["text"]

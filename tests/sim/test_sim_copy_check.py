@@ -3,7 +3,7 @@
 import pytest
 from support.backup_world import run
 from support.promotion_world import send
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.sim.checks.copies import CopyCheck, CopyExpectations, Record
 from raftq.sim.checks.replication import ViolationError
@@ -47,7 +47,7 @@ def test_a_broken_rule_is_a_violation(options, expected, problem):
             with pytest.raises(ViolationError, match=problem):
                 await copy.check(consumes=True)
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, check)
 
 
@@ -75,7 +75,7 @@ def test_a_delayed_message_excuses_only_those_that_must_wait_for_it(
             await copy.check(consumes=True)
             assert (copy.delivered, (await client.describe_queue("q")).ready) == ([], 1)
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, check)
 
 
@@ -101,7 +101,7 @@ def test_a_copy_must_enforce_its_delivery_limits(monkeypatch, limit):
         with pytest.raises(ViolationError, match=r"delivered 2 messages .* limits allow 1"):
             await CopyCheck(client, "lax", committed, expected=expected).check()
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, check)
 
 
@@ -133,5 +133,5 @@ def test_a_copy_lacks_just_what_may_have_been_removed(expected, problem):
             with pytest.raises(ViolationError, match=problem):
                 await copy.check()
 
-    with World("n1") as world:
+    with ServerCluster("n1") as world:
         run(world, check)

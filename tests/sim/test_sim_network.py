@@ -52,7 +52,7 @@ class Peer(asyncio.BufferedProtocol):
         self.error = error
 
 
-class World:
+class ThreeHosts:
     """Three hosts, each with a process; `connect` gives both protocols of a new connection."""
 
     def __init__(self, loop, seed=1, latency=None):
@@ -89,7 +89,7 @@ class World:
 @pytest.fixture
 def world():
     with SimLoop() as loop:
-        yield World(loop)
+        yield ThreeHosts(loop)
 
 
 def sent(world, protocol, data, name="n1"):
@@ -114,7 +114,7 @@ def test_bytes_arrive_in_order_whole_and_back(world):
 
 def test_latency_is_within_its_bounds():
     with SimLoop() as loop:
-        world = World(loop, latency=Latency(1_000, 2_000, spike_one_in=10**9))
+        world = ThreeHosts(loop, latency=Latency(1_000, 2_000, spike_one_in=10**9))
         near, far = world.connect()
         for _ in range(50):
             begun = loop.now
@@ -226,7 +226,7 @@ def test_a_blocked_link_stalls_and_goes_on(world):
 
 def test_what_was_in_flight_when_the_link_broke_stalls_too():
     with SimLoop() as loop:
-        world = World(loop, latency=Latency(10_000, 10_001, spike_one_in=10**9))
+        world = ThreeHosts(loop, latency=Latency(10_000, 10_001, spike_one_in=10**9))
         near, far = world.connect()
         sent(world, near, b"x")
         loop.run_for(5_000)
@@ -406,7 +406,7 @@ def test_a_protocol_that_raises_fails_the_run(world):
 
 def test_a_cancelled_connect_leaves_no_end_behind():
     with SimLoop() as loop:
-        world = World(loop, latency=Latency(10_000, 10_001))
+        world = ThreeHosts(loop, latency=Latency(10_000, 10_001))
         world.run("n2", world.networks["n2"].listen("n2", 7, Peer))
         task = world.processes["n1"].spawn(world.networks["n1"].connect("n2", 7, Peer))
         loop.run_for(15_000)

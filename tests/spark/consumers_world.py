@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from support.server_offline import save
-from support.server_world import CLIENT_PORT, SECOND, World
+from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 
 from raftq.past.events import events_of_steps
 from raftq.past.inventory import data_directories, local_nodes
@@ -101,7 +101,7 @@ def record(workload, directory, seed=1):
             await cancel_all(tasks)
         save(world, directory)
 
-    with World("n1", groups=workload.partitions, seed=seed) as world:
+    with ServerCluster("n1", groups=workload.partitions, seed=seed) as world:
         world.carry_out(scenario, seconds=3_000)
     return Recorded(truth, attempts_in(directory))
 

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, nullcontext
 from itertools import count
 
 import pytest
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.client.client import AsyncClient
 from raftq.sim.environment.hardware import Hardware
@@ -158,7 +158,7 @@ def body_of(task):
 
 def played(play, directory, *, groups=1, until=SECONDS + 20, slo=SLO, has_healthy_queue=True):
     """Calls `play(site)`, lets the rest of the time pass, and returns the site and the report."""
-    with World("n1", groups=groups) as world:
+    with ServerCluster("n1", groups=groups) as world:
         site = Site(world, has_healthy_queue=has_healthy_queue)
         play(site)
         site.run_until(until)

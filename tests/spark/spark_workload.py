@@ -11,7 +11,7 @@ import random
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.client.client import AsyncClient
 
@@ -58,7 +58,7 @@ class Shop:
 
     def record(self, directory):
         """Run the workload, and write the node's data directory into `directory`."""
-        with World("n1", groups=1) as world:
+        with ServerCluster("n1", groups=1) as world:
             self.environment = world.client_environment
             world.carry_out(self._run, seconds=3 * self.seconds)
             world.run(1)

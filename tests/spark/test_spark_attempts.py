@@ -14,7 +14,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from attempts_world import Workload, rare_cases
 from support.archive_workload import Saved, counted, read, save_both, write_store
 from support.archive_world import archive, archiver, intervals, work
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.small_segments import SMALL
 
 import raftq
@@ -48,7 +48,7 @@ def record(root, seed):
         await archiver(world, store, sizes=IntervalSizes(interval_entries=50)).run()
         saved.append(save_both(world, store, root))
 
-    with World("n1", groups=2, seed=seed) as world:
+    with ServerCluster("n1", groups=2, seed=seed) as world:
         workload = Workload(world, seed)
         world.carry_out(scenario, seconds=3_000)
     return Recorded(workload, *saved)
@@ -260,7 +260,7 @@ def archive_with_gap(root, monkeypatch):
         await lease(client, "unseen")
         await client.ack_leases("held", handles["held"])
 
-    with World("n1", groups=1, tuning=SMALL) as world:
+    with ServerCluster("n1", groups=1, tuning=SMALL) as world:
         work(world, 0, audit_retention=0)
         world.carry_out(before)
         archive(world, store)
@@ -321,7 +321,7 @@ def test_a_span_looks_back_only_as_far_as_its_tables_need(spark, tmp_path):
         await client.ack(await client.receive("joined"))
         await client.subscribe("joined", "late")
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(begin)
         work(world, 12, partitions=1)
         world.run(1)
@@ -360,7 +360,7 @@ def test_messages_wait_in_a_span_without_any_entry(spark, tmp_path):
         await client.create_queue("q", partitions=1)
         await client.send("q", b"x", key=b"k", delay=5)
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(send)
         world.run(30)
         archive(world, store := MemoryStore())

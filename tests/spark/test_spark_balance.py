@@ -11,7 +11,7 @@ from attempts_world import rare_cases
 from spark_incident_site import analyzed_without_spark
 from support.archive_workload import record, save_both
 from support.archive_world import archive
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.archive.writer import IntervalSizes
 from raftq.cli.logs.analyze import show
@@ -21,7 +21,7 @@ from raftq.spark.run import audit
 
 
 def recorded(root, scenario):
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(lambda client: scenario(client, world))
         world.run(3)
         archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=40))

@@ -16,7 +16,7 @@ from support.archive_world import archive
 from support.recordings import run_backwards
 from support.server_moves import groups_of, move
 from support.server_offline import exported, rows, save
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.archive.writer import IntervalSizes
 from raftq.backup.create import create
@@ -89,7 +89,7 @@ def saved(request, tmp_path_factory):
     store = MemoryStore()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(filtering, "KEPT_RANGES", 8)
-        with World("n1", groups=2) as world:
+        with ServerCluster("n1", groups=2) as world:
             world.carry_out(lambda client: fill(client, request.param), ledger=ledger, seconds=600)
             assert has_forgotten_ranges(world)
             world.carry_out(
@@ -188,7 +188,7 @@ def test_letters_that_return_to_another_subscription_make_no_finding(tmp_path, m
         await client.ack(messages)
 
     expected = 1 if is_foreign else 101
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario, seconds=600)
         save(world, tmp_path)
     report = analyze(tmp_path, queues=["orders"], slo=1).to_map()
@@ -214,7 +214,7 @@ def test_freed_unmatched_messages_are_no_loss_but_a_wanted_one_is(tmp_path):
             await asyncio.sleep(0.3)
 
     ledger = tmp_path / "ledger"
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(scenario, ledger=ledger)
         save(world, tmp_path / "data")
     found, figures = audited(tmp_path / "data", ledger)

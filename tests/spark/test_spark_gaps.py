@@ -5,7 +5,7 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from support.archive_world import finish, work
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 from support.small_segments import SMALL
 
 from raftq.errors import OffsetOutOfRange
@@ -54,7 +54,7 @@ def test_a_gap_behind_a_dead_letter_is_a_loss_only_if_it_was_asked_for():
             await overtaken.precedes(range(5))
             assert not await overtaken.precedes(range(41, 42))
 
-    with World("n1", groups=1, tuning=SMALL) as world:
+    with ServerCluster("n1", groups=1, tuning=SMALL) as world:
         work(world, 0, partitions=1, audit_retention=0)
         for _ in range(2):
             world.carry_out(reject)

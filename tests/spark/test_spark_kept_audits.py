@@ -15,7 +15,7 @@ from support.kept_files import accept_loss
 from support.pieces import encode_piece
 from support.server_moves import call, groups_of, move
 from support.server_offline import audited, exported, life, rows, save
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.backup.create import create
 from raftq.backup.repository import BackupRepository
@@ -61,7 +61,7 @@ async def move_the_log(client):
 def aged(tmp_path_factory):
     """`early` has the files from before the move and the replacement of a replica."""
     root, early = tmp_path_factory.mktemp("aged"), tmp_path_factory.mktemp("early")
-    with World(groups=2, tuning=TUNING) as world:
+    with ServerCluster(groups=2, tuning=TUNING) as world:
         world.carry_out(begin, ledger=root / "ledger")
         save(world, early)
         world.carry_out(move_the_log, ledger=root / "ledger")
@@ -161,7 +161,7 @@ def recovered(tmp_path_factory):
         await create(client, BackupRepository(open_store(root / "backup")))
         await move(client, "events", group=1)
 
-    with World("n1", groups=2, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=2, tuning=TUNING) as world:
         world.carry_out(begin, ledger=root / "ledger")
         world.kill("n1")
         disk = world.machines["n1"].disk

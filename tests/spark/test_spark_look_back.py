@@ -20,7 +20,7 @@ from attempts_world import Workload, rare_cases
 from support.archive_workload import counted, write_store
 from support.archive_world import archiver, intervals
 from support.server_moves import groups_of, move
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.archive.repository import ArchiveRepository, find_archive
 from raftq.archive.writer import IntervalSizes
@@ -83,7 +83,7 @@ def record(root, scenario, *, seed=1, groups=1, interval_entries=12):
         await scenario(client, world)
         await archiver(world, store, sizes=IntervalSizes(interval_entries=interval_entries)).run()
 
-    with World("n1", groups=groups, seed=seed) as world:
+    with ServerCluster("n1", groups=groups, seed=seed) as world:
         world.carry_out(run, seconds=3_000)
     found = intervals(store, 1)
     return write_store(store, root), found[0].since / 1e6, found[-1].end.log_time / 1e6

@@ -9,7 +9,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from support.archive_workload import write_store
 from support.archive_world import archive, intervals, work
-from support.server_world import World
+from support.server_world import ServerCluster
 
 import raftq.spark
 from raftq.archive.writer import IntervalSizes
@@ -52,7 +52,7 @@ def test_analyses_that_lose_their_blocks_give_all_rows_or_an_error(spark, tmp_pa
             (root / intervals(store, 1)[1].chunks[0].name).write_bytes(b"altered")
             lose_everything()
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         work(world, 10, partitions=1)
         archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=15))
     root = write_store(store, tmp_path)

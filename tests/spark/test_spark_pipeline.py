@@ -18,7 +18,7 @@ from spark_live import KEY, live_cluster
 from spark_standalone import SITE_SETTINGS, process, standalone
 from support.archive_workload import write_store
 from support.archive_world import archive, work
-from support.server_world import World
+from support.server_world import ServerCluster
 
 import raftq
 from raftq.archive.writer import IntervalSizes
@@ -132,7 +132,7 @@ def test_a_lost_executor_changes_no_result(tmp_path):
     log = tmp_path / "driver.log"
     needed = ("spark.driver.host", "spark.pyspark.python", "spark.executor.extraJavaOptions")
     settings = {name: SITE_SETTINGS[name] for name in needed}
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         work(world, 10, partitions=1)
         archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=15))
     write_store(store, tmp_path / "archive")

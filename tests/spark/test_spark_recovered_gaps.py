@@ -6,7 +6,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from kept_audits import violations
 from support.server_offline import rows, save
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.stopped_cluster import find_body, force
 
 from raftq.host.tuning import Tuning
@@ -26,7 +26,7 @@ async def send_orders(client):
 
 def test_only_the_lost_and_the_dropped_messages_are_reported(tmp_path):
     data, ledger = tmp_path / "data", tmp_path / "ledger"
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(send_orders, ledger=ledger)
         world.run(1)
         world.kill("n1")

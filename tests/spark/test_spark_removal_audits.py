@@ -17,7 +17,7 @@ from support.move_faults import sending_state
 from support.recordings import played, run_backwards
 from support.server_moves import groups_of, move
 from support.server_offline import exported, life, rows, save
-from support.server_world import SECOND, SHORT_LOGS, World
+from support.server_world import SECOND, SHORT_LOGS, ServerCluster
 
 from raftq.backup.create import create
 from raftq.backup.repository import BackupRepository
@@ -119,7 +119,7 @@ def saved(tmp_path_factory):
     async def back_up(client):
         await create(client, BackupRepository(open_store(root / "backup")))
 
-    with World(groups=2, tuning=TUNING) as world:
+    with ServerCluster(groups=2, tuning=TUNING) as world:
         world.carry_out(fill, ledger=ledger)
         churn_until_split(world, ledger)
         save(world, root / "split")
@@ -255,7 +255,7 @@ def expired(tmp_path_factory):
             world.carry_out(churn)
         raise AssertionError(f"the node still stores {stored_offsets(world, 'state')}")
 
-    with World("n1", groups=1, tuning=TUNING) as world:
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(write)
         churn_until(lambda: stored_offsets(world, "state") == EVERY_THIRD)
         world.carry_out(back_up)
@@ -285,7 +285,9 @@ def erased(tmp_path_factory):
     def has_erased_again():
         return stored_offsets(world, "state") == RETAINED[1:] and not stored_offsets(world, "jobs")
 
-    with World(groups=2, tuning=replace(SHORT_LOGS, erase_within_micros=4 * SECOND)) as world:
+    with ServerCluster(
+        groups=2, tuning=replace(SHORT_LOGS, erase_within_micros=4 * SECOND)
+    ) as world:
         world.carry_out(fill, ledger=root / "ledger")
         run_until(world, lambda: is_split(world))
         save(world, root / "split")
@@ -297,7 +299,7 @@ def erased(tmp_path_factory):
 
 
 def run_until(world, condition):
-    """`World.until` would search all files after every event."""
+    """`ServerCluster.until` would search all files after every event."""
     for _ in range(60):
         if condition():
             return
@@ -326,7 +328,7 @@ def test_a_live_message_that_erasure_has_left_out_is_lost(erased, tmp_path):
 
 def test_a_move_that_forgets_a_removal_is_convicted(tmp_path):
     ledger = tmp_path / "ledger"
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(fill, ledger=ledger)
         wait_for_keep_last(world)
         with sending_state(lambda partition: partition.bounds.removed.take(DELETED, DELETED + 1)):
@@ -341,7 +343,7 @@ def test_a_move_that_forgets_a_removal_is_convicted(tmp_path):
 def test_a_whole_history_has_removed_messages_and_their_discards(tmp_path):
     store = MemoryStore()
     ledger = tmp_path / "ledger"
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(fill, ledger=ledger)
         wait_for_keep_last(world)
         archive(world, store)

@@ -19,7 +19,7 @@ import pyarrow.parquet as pq
 from attempts_world import Workload, new_client, rare_cases
 from support.archive_workload import counted, save_both, write_store
 from support.archive_world import archive, archiver, intervals, work
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.small_segments import SMALL
 from typer.testing import CliRunner
 
@@ -69,7 +69,7 @@ def varied(tmp_path_factory):
         await Workload(world, 1).run(client)
         await archiver(world, store, sizes=IntervalSizes(interval_entries=50)).run()
 
-    with World("n1", groups=2, seed=1) as world:
+    with ServerCluster("n1", groups=2, seed=1) as world:
         world.carry_out(scenario, seconds=3_000)
     root = write_store(store, tmp_path_factory.mktemp("varied"))
     return SimpleNamespace(root=root, end=intervals(store, 1)[-1].end.log_time / 1e6)
@@ -80,7 +80,7 @@ def simple(tmp_path_factory):
     """An encrypted archive, the same after more work and a prune, and another of the same cluster."""
     store = MemoryStore()
     copies = {}
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         work(world, 10, partitions=1)
         for name, destination, options in (
             ("root", store, {"passphrase": "a long passphrase"}),
@@ -238,7 +238,7 @@ def test_analyses_may_share_a_directory_even_across_a_prune(simple, tmp_path):
 @pytest.mark.parametrize("number", [1, 2, 3])
 def test_a_damaged_interval_is_a_gap_and_is_not_saved(tmp_path, number):
     """A job has three entries, so one of these intervals has the ack of an earlier delivery."""
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         work(world, 20, partitions=1)
         world.run(60)
         archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=10))
@@ -266,7 +266,7 @@ def growing(tmp_path_factory):
             await running.run()
             copies.append(write_store(store, tmp_path_factory.mktemp("growing")))
 
-    with World("n1", groups=1) as world, pytest.MonkeyPatch.context() as patch:
+    with ServerCluster("n1", groups=1) as world, pytest.MonkeyPatch.context() as patch:
         # Each run would begin an interval, whereas `--follow` goes on with the open one.
         never = property(lambda _: False, lambda *_: None)
         patch.setattr(GroupWriter, "_is_interval_from_earlier_run", never, raising=False)
@@ -389,7 +389,7 @@ def test_a_log_whose_consumer_died_before_the_span_is_a_finding(tmp_path, interv
             await client.send("abandoned", b"x")
             await client.send("results", b"x")
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario, seconds=300)
         archive(
             world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=interval_entries)
@@ -422,7 +422,7 @@ def test_tasks_completion_pauses_and_logs(tmp_path):
         await client.update_queue("jobs", paused=False)
         await client.ack(await client.receive("jobs", max_messages=3))
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario)
         archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=3))
     report = analyze(write_store(store, tmp_path / "archive"), slo=5, tables=tmp_path / "tables")
@@ -445,7 +445,7 @@ def test_a_compacted_log_has_the_keys_and_tasks_of_older_messages(tmp_path):
     async def finish(client):
         await client.lease("old", visibility_timeout=3_000)
 
-    with World("n1", groups=1, tuning=SMALL) as world:
+    with ServerCluster("n1", groups=1, tuning=SMALL) as world:
         world.carry_out(send)
         work(world, 60, size=4_000, audit_retention=0)
         world.run(20)

@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from consumers_world import Workload, new_client, record
-from support.server_world import SECOND, World
+from support.server_world import SECOND, ServerCluster
 
 from raftq.errors import InvalidArgument, Timeout
 from raftq.spark.pipeline.consumers.handling_times import busy_slots, estimate
@@ -75,7 +75,7 @@ def simulate(scripts, scenario, **options):
         async with new_client(world, timeout=2) as client:
             await scenario(Replay(world, client, scripts), admin)
 
-    with World("n1", groups=2) as world:
+    with ServerCluster("n1", groups=2) as world:
         world.carry_out(whole, seconds=3_000)
 
 

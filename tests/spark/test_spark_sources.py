@@ -11,7 +11,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from spark_compacted import Replica, released_leader
 from support.archive_workload import record, save_both
 from support.archive_world import work
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.small_segments import SMALL
 
 from raftq.archive.repository import find_archive
@@ -106,7 +106,7 @@ def test_a_queue_whose_name_is_another_s_id_does_not_hide_its_older_keys(tmp_pat
         for number in range(1, 6):
             await client.create_queue(str(number), partitions=1, audit_retention=0)
 
-    with World("n1", groups=1, tuning=SMALL) as world:
+    with ServerCluster("n1", groups=1, tuning=SMALL) as world:
         world.carry_out(send)
         work(world, 60, size=4_000, audit_retention=0)
         world.run(20)

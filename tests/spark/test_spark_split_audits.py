@@ -15,7 +15,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from kept_audits import TUNING, churn, rewrite_kept, violations
 from support.server_moves import groups_of, move
 from support.server_offline import audited, rows, save
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.batch import Batch, encode
 from raftq.past.verify import verify
@@ -52,7 +52,7 @@ def saved(tmp_path_factory):
     """The nodes' files when group 2 has kept the batches, and after they have moved to group 1."""
     kept = tmp_path_factory.mktemp("kept")
     moved = tmp_path_factory.mktemp("moved")
-    with World(groups=2, tuning=TUNING) as world:
+    with ServerCluster(groups=2, tuning=TUNING) as world:
         world.carry_out(fail_some_jobs, ledger=kept / "ledger")
         save(world, kept)
         world.carry_out(move_and_keep_the_originals)

@@ -9,7 +9,7 @@ from support.backup_world import drain, new_repository
 from support.secured_world import SecuredWorld
 from support.server_moves import call, groups_of, move
 from support.server_twins import CALLS, Twin
-from support.server_world import World
+from support.server_world import ServerCluster
 from support.standby_world import HOUR, Site, Sites, following, numbered, states, sync
 
 from raftq import AsyncClient, batch
@@ -439,7 +439,7 @@ def test_only_administrators_follow_and_promote():
 
 @pytest.mark.parametrize("side", [0, 1])
 def test_both_clusters_need_feature_level_3(monkeypatch, side):
-    start = World._run
+    start = ServerCluster._run
 
     async def limited(world, name, environment, config):
         level = 2 if name.startswith("ew"[side]) else 3
@@ -452,7 +452,7 @@ def test_both_clusters_need_feature_level_3(monkeypatch, side):
             with pytest.raises(UnsupportedVersion, match="feature level 3"):
                 await each
 
-    monkeypatch.setattr(World, "_run", limited)
+    monkeypatch.setattr(ServerCluster, "_run", limited)
     with Sites() as sites:
         sites.run(scenario)
 

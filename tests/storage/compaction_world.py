@@ -3,7 +3,7 @@
 from itertools import pairwise
 
 from repair_world import batch
-from storage_world import MEMBERS, World, publish
+from storage_world import MEMBERS, ReplicaStorage, publish
 
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage.group_log import Sizes
@@ -11,7 +11,7 @@ from raftq.storage.group_log import Sizes
 SMALL = Sizes(2_048, 4_096, 0)
 
 
-def snapshot(world: World, index: int) -> None:
+def snapshot(world: ReplicaStorage, index: int) -> None:
     """Take one of the machine at `index`."""
     meta = SnapshotMeta(index, 1, world.writer.chain_at(index), 1_000 + index, MEMBERS)
     over = []
@@ -23,7 +23,7 @@ def snapshot(world: World, index: int) -> None:
     assert writer.problem is None
 
 
-def append(world: World, count: int) -> None:
+def append(world: ReplicaStorage, count: int) -> None:
     """Entries with one batch each; its offset is the index less one."""
     for _ in range(count):
         first = world.writer.last_index
@@ -32,8 +32,8 @@ def append(world: World, count: int) -> None:
         world.time.run()
 
 
-def make(count: int = 60, **options) -> World:
-    world = World(3, sizes=SMALL, **options)
+def make(count: int = 60, **options) -> ReplicaStorage:
+    world = ReplicaStorage(3, sizes=SMALL, **options)
     world.create()
     append(world, count)
     snapshot(world, count - 8)
@@ -54,12 +54,12 @@ def judge_by(live: set[int]):
     return judge
 
 
-def run_pass(world: World, live: set[int]) -> None:
+def run_pass(world: ReplicaStorage, live: set[int]) -> None:
     for _ in world.log.compaction.passes(judge_by(live)):
         world.time.run()
     world.time.run()
 
 
-def open_again(world: World) -> None:
+def open_again(world: ReplicaStorage) -> None:
     world.writer.history[world.writer.seq] = (1, 0, 0, tuple(world.writer.entries))
     world.open()

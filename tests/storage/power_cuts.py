@@ -1,6 +1,6 @@
 """Scenarios of writes that a power cut interrupts at any step."""
 
-from storage_world import World
+from storage_world import ReplicaStorage
 
 from raftq.sim.environment.disk import SimulatedCrash
 from raftq.storage.group_log import GroupLog, Sizes
@@ -8,7 +8,7 @@ from raftq.storage.group_log import GroupLog, Sizes
 SMALL = Sizes(segment_bytes_first=2_048, segment_bytes_max=8_192, reserve_bytes=0)
 
 
-def rolling(world: World) -> None:
+def rolling(world: ReplicaStorage) -> None:
     world.create()
     for size in (600, 900, 900, 900, 3_000, 500, 900, 900, 5_000, 20):
         world.write(1, size)
@@ -16,7 +16,7 @@ def rolling(world: World) -> None:
     world.time.run()
 
 
-def recovering_a_tail(world: World) -> None:
+def recovering_a_tail(world: ReplicaStorage) -> None:
     """Two units, unmarked; one of them synced; then a new process, twice."""
     world.create()
     world.write(2, 400)
@@ -34,9 +34,9 @@ def recovering_a_tail(world: World) -> None:
     world.time.run()
 
 
-def play(story, seed: int, crash_at: int) -> tuple[World, bool]:
+def play(story, seed: int, crash_at: int) -> tuple[ReplicaStorage, bool]:
     # Spares are quick here, so that rolls meet units whose sync has not returned.
-    world = World(seed, sizes=SMALL, prepare_delay=100)
+    world = ReplicaStorage(seed, sizes=SMALL, prepare_delay=100)
     world.disk.crash_at = crash_at
     try:
         story(world)
@@ -45,14 +45,14 @@ def play(story, seed: int, crash_at: int) -> tuple[World, bool]:
     return world, False
 
 
-def crash(world: World, how: str) -> None:
+def crash(world: ReplicaStorage, how: str) -> None:
     if how != "power":
         world.kill()
     if how != "kill":
         world.power_loss()
 
 
-def recover(world: World) -> bool:
+def recover(world: ReplicaStorage) -> bool:
     """Open what is there; False when not even the creation had come to its end."""
     if not GroupLog.exists(world.disk, "group-1"):
         assert world.writer.seq == 0, "a log that was written to has vanished"
@@ -62,7 +62,7 @@ def recover(world: World) -> bool:
     return True
 
 
-def check_snapshot_install(world: World) -> None:
+def check_snapshot_install(world: ReplicaStorage) -> None:
     """Between snapshot and Reset the snapshot wins, with a write of its own."""
     log, writer = world.log, world.writer
     if (log.first_index, log.last_index) == (51, 50):
@@ -73,7 +73,7 @@ def check_snapshot_install(world: World) -> None:
         writer.base = writer.base._replace(index=0, term=0, chain=bytes(16), log_time=0)
 
 
-def run_to_the_end(world: World, how: str) -> None:
+def run_to_the_end(world: ReplicaStorage, how: str) -> None:
     if not recover(world):
         return
     check_snapshot_install(world)

@@ -1,7 +1,7 @@
 """A damaged log with batches in it, and a peer that has everything."""
 
 from storage_files import units_of
-from storage_world import World, publish
+from storage_world import ReplicaStorage, publish
 
 from raftq.batch import encode
 from raftq.errors import Corrupted
@@ -16,9 +16,9 @@ def batch(offset: int) -> bytes:
     return encode([b"body of %d " % offset * 12], queue=5, partition=3)
 
 
-def make(seed: int = 2, *, keep_indexes: bool = False, **options) -> World:
+def make(seed: int = 2, *, keep_indexes: bool = False, **options) -> ReplicaStorage:
     """Several sealed segments with a batch in each entry; offsets are indexes less one."""
-    world = World(seed, sizes=SMALL, **options)
+    world = ReplicaStorage(seed, sizes=SMALL, **options)
     world.create()
     for number in range(9):
         world.writer.commit = max(0, 2 * number - 2)
@@ -34,13 +34,13 @@ def make(seed: int = 2, *, keep_indexes: bool = False, **options) -> World:
     return world
 
 
-def piece(world: World, first: int, last: int) -> Patch:
+def piece(world: ReplicaStorage, first: int, last: int) -> Patch:
     """What a whole peer would give."""
     entries = world.writer.entries[first - 1 : last]
     return Patch(world.writer.chain_at(first - 1), tuple(entries))
 
 
-def heal(world: World, *, size: int = 100) -> int:
+def heal(world: ReplicaStorage, *, size: int = 100) -> int:
     """Fill all holes from behind, in pieces; the number of patches."""
     written = 0
     while world.log.holes:
@@ -54,7 +54,7 @@ def heal(world: World, *, size: int = 100) -> int:
     return written
 
 
-def served(world: World) -> int:
+def served(world: ReplicaStorage) -> int:
     """What entries and batches give is what was written; the number of entries that are lost."""
     log, refused = world.log, []
     for entry in world.writer.entries:
@@ -78,7 +78,7 @@ def served(world: World) -> int:
     return len(lost)
 
 
-def check_healed(world: World) -> None:
+def check_healed(world: ReplicaStorage) -> None:
     assert world.log.condition is Condition.OK
     assert served(world) == 0
     assert world.log.offsets(5, 3) == (0, len(world.writer.entries))
@@ -134,7 +134,7 @@ CLASSES = (
 )
 
 
-def open_with_hole(**options) -> World:
+def open_with_hole(**options) -> ReplicaStorage:
     world = make(**options)
     path = world.segments()[1]
     zero_unit = units_of(world, path)[3]

@@ -1,6 +1,6 @@
 """Reads the files of a simulated disk as an offline tool does."""
 
-from storage_world import INCARNATION, World
+from storage_world import INCARNATION, ReplicaStorage
 
 from raftq.storage.offline import open_directory
 from raftq.storage.reader import entries_in
@@ -8,7 +8,7 @@ from raftq.storage.segment import SEGMENT_HEADER_BYTES, UnitScanner
 from raftq.storage.unit import UnitHeader, seed_of
 
 
-def directory_of(world: World, tmp_path):
+def directory_of(world: ReplicaStorage, tmp_path):
     """The simulated disk's files on a real one."""
     for path in world.disk.paths():
         (tmp_path / path.rpartition("/")[2]).write_bytes(world.disk.contents(path))
@@ -28,7 +28,7 @@ def read_all(replica, open_file) -> list:
     return found
 
 
-def units_of(world: World, path: str) -> list[UnitHeader]:
+def units_of(world: ReplicaStorage, path: str) -> list[UnitHeader]:
     sequence = int(path.rpartition("-")[2].removesuffix(".log"))
     file = world.disk.open(path)
     seed = seed_of(INCARNATION, sequence)
@@ -37,7 +37,7 @@ def units_of(world: World, path: str) -> list[UnitHeader]:
     ]
 
 
-def find_unit(world: World, write_seq: int) -> tuple[str, UnitHeader]:
+def find_unit(world: ReplicaStorage, write_seq: int) -> tuple[str, UnitHeader]:
     """The newest copy of the unit of a write."""
     for path in reversed(world.segments()):
         for header in units_of(world, path):

@@ -166,7 +166,7 @@ class Writer:
         self.history = {known: state for known, state in self.history.items() if known <= seq}
 
 
-class World:
+class ReplicaStorage:
     """One replica's directory with processes that come and go."""
 
     def __init__(self, seed: int = 1, **options) -> None:

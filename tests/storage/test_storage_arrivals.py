@@ -4,7 +4,7 @@ import pytest
 from compaction_world import SMALL, open_again, snapshot
 from repair_world import heal
 from storage_files import directory_of
-from storage_world import World
+from storage_world import ReplicaStorage
 
 from raftq.batch import IMPORTED, encode, encode_stamp
 from raftq.errors import Corrupted
@@ -54,7 +54,7 @@ LOCAL = list(range(14, 24))
 
 def returned():
     """Entries 1-12 are from before the partition left, 13-16 a cancelled import, 17-19 an import."""
-    world = World(3, sizes=SMALL)
+    world = ReplicaStorage(3, sizes=SMALL)
     world.create()
     append(world, *[[local(offset, 0)] for offset in range(12)])
     append(world, *[[MOVE, imported(offset, 1)] for offset in range(4)])
@@ -110,14 +110,14 @@ def test_lookups_use_the_highest_arrival_and_original_times(indexes, tmp_path):
 
 
 def test_an_imported_batch_is_never_newer_than_its_entry():
-    world = World(3)
+    world = ReplicaStorage(3)
     world.create()
     append(world, [MOVE, imported(0, 1, time=5_000)])
     assert world.log.batches(*KEY, 0, 1, 1)[0].log_time == 1_001
 
 
 def test_an_entry_of_many_batches_is_indexed_under_their_arrival():
-    world = World(3)
+    world = ReplicaStorage(3)
     world.create()
     append(world, *[[local(offset, arrival) for offset in range(20)] for arrival in (0, 300)])
     assert stored(world) == bodies(range(20), 300)
@@ -182,7 +182,7 @@ def test_a_packed_entry_keeps_the_times_of_its_remaining_batches():
 
 
 def test_an_arrival_without_bodies_still_hides_the_one_before():
-    world = World(3, sizes=SMALL)
+    world = ReplicaStorage(3, sizes=SMALL)
     world.create()
     append(world, [MOVE, imported(0, 1), Command(b"\x07", bytes(3_000))])
     append(world, *[[local(offset, 2)] for offset in range(3)])

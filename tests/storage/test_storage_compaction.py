@@ -6,7 +6,7 @@ import pytest
 from compaction_world import SMALL, append, judge_by, make, open_again, run_pass, snapshot
 from repair_world import batch
 from storage_files import directory_of, read_all
-from storage_world import MEMBERS, World, publish
+from storage_world import MEMBERS, ReplicaStorage, publish
 
 from raftq.batch import encode
 from raftq.errors import Corrupted
@@ -20,7 +20,7 @@ from raftq.storage.reader import read_replica
 from raftq.storage.salvage import SalvagedLog
 
 
-def check(world: World, live: set[int], *, base: int = 0) -> None:
+def check(world: ReplicaStorage, live: set[int], *, base: int = 0) -> None:
     """Everything that is needed is served, every chain value is right, and nothing false is given."""
     log, writer = world.log, world.writer
     assert log.condition is Condition.OK, (log.holes, log.contradictions, log.damage)
@@ -46,7 +46,7 @@ def check(world: World, live: set[int], *, base: int = 0) -> None:
             assert bytes(log.batches(5, 3, offset, offset + 1, 1)[0].data) == batch(offset)
 
 
-def read_offline(world: World, tmp_path) -> list[int]:
+def read_offline(world: ReplicaStorage, tmp_path) -> list[int]:
     """The indexes of the entries that an audit finds, each proved."""
     names, open_file = directory_of(world, tmp_path)
     replica = read_replica(names, open_file)
@@ -57,7 +57,7 @@ def read_offline(world: World, tmp_path) -> list[int]:
     return [each.entry.index for each in found]
 
 
-def log_bytes(world: World) -> int:
+def log_bytes(world: ReplicaStorage) -> int:
     return sum(
         len(world.disk.contents(path))
         for path in world.disk.paths()
@@ -93,7 +93,7 @@ def test_nothing_goes_that_is_not_dead_or_may_be_applied_again():
     paths = world.disk.paths()
     run_pass(world, everything)
     assert world.disk.paths() == paths
-    world = World(3, sizes=SMALL)
+    world = ReplicaStorage(3, sizes=SMALL)
     world.create()
     append(world, 60)
     snapshot(world, 50)
@@ -108,7 +108,7 @@ def test_nothing_goes_that_is_not_dead_or_may_be_applied_again():
 
 
 def test_one_old_message_pins_itself_and_not_what_came_after_it():
-    world = World(3, sizes=Sizes(16_384, 16_384, 0))
+    world = ReplicaStorage(3, sizes=Sizes(16_384, 16_384, 0))
     world.create()
     for number in range(300):
         first = world.writer.last_index
@@ -234,7 +234,7 @@ def test_a_patch_that_rots_is_a_hole_and_comes_back_from_a_peer():
     check(world, {0, 31})
 
 
-def heal_from(peer: World, world: World) -> None:
+def heal_from(peer: ReplicaStorage, world: ReplicaStorage) -> None:
     while world.log.holes:
         given = suffix(peer.log, *world.log.holes[-1], 3_000)
         heard = []
@@ -310,7 +310,7 @@ def test_behind_an_installed_snapshot_the_live_part_is_fetched(tmp_path):
     assert world.log.needs_snapshot, "the machine cannot be made from an older one"
 
 
-def check_from(world: World, base: int, last: int) -> None:
+def check_from(world: ReplicaStorage, base: int, last: int) -> None:
     log = world.log
     assert log.condition is Condition.OK, (log.holes, log.contradictions, log.damage)
     assert log.compaction.base.index == base

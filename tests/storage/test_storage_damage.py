@@ -2,7 +2,7 @@
 
 import pytest
 from storage_files import find_unit, units_of
-from storage_world import INCARNATION, MEMBERS, World
+from storage_world import INCARNATION, MEMBERS, ReplicaStorage
 
 from raftq.errors import Corrupted
 from raftq.raft.ready import SnapshotMeta
@@ -13,9 +13,9 @@ from raftq.storage.unit import UNIT_HEADER_BYTES
 SMALL = Sizes(2_048, 4_096, 0)
 
 
-def make(*, keep_indexes: bool = False) -> World:
+def make(*, keep_indexes: bool = False) -> ReplicaStorage:
     """Three segments; everything but the last mark is marked. Without indexes all of it is read."""
-    world = World(2, sizes=SMALL)
+    world = ReplicaStorage(2, sizes=SMALL)
     world.create()
     for number in range(9):
         world.writer.commit = max(0, 2 * number - 2)
@@ -28,38 +28,38 @@ def make(*, keep_indexes: bool = False) -> World:
     return world
 
 
-def indexes(world: World) -> list[str]:
+def indexes(world: ReplicaStorage) -> list[str]:
     return [path for path in world.disk.paths() if path.endswith(".index")]
 
 
-def flip_header(world: World, path, unit) -> None:
+def flip_header(world: ReplicaStorage, path, unit) -> None:
     world.disk.flip_bit(path, unit.position + 60)
 
 
-def flip_body(world: World, path, unit) -> None:
+def flip_body(world: ReplicaStorage, path, unit) -> None:
     world.disk.flip_bit(path, unit.position + UNIT_HEADER_BYTES + unit.body_bytes // 2)
 
 
-def flip_length(world: World, path, unit) -> None:
+def flip_length(world: ReplicaStorage, path, unit) -> None:
     world.disk.flip_bit(path, unit.position + 10, 6)
 
 
-def zero(world: World, path, unit) -> None:
+def zero(world: ReplicaStorage, path, unit) -> None:
     world.disk.zero(path, unit.position, unit.end)
 
 
-def stale_sector(world: World, path, unit) -> None:
+def stale_sector(world: ReplicaStorage, path, unit) -> None:
     sector = (unit.position + UNIT_HEADER_BYTES) // 512
     start = sector * 512
     world.disk.lose_sector(path, sector, keep_bytes=max(0, unit.position - start))
 
 
-def misdirect(world: World, path, unit) -> None:
+def misdirect(world: ReplicaStorage, path, unit) -> None:
     sector = unit.position // 512 + 1
     world.disk.misdirect_sector(path, 0 if sector != 0 else 1, sector)
 
 
-def truncate(world: World, path, unit) -> None:
+def truncate(world: ReplicaStorage, path, unit) -> None:
     world.disk.truncate(path, unit.position + 20)
 
 
@@ -73,7 +73,7 @@ TARGETS = [
 ]
 
 
-def marked(world: World) -> int:
+def marked(world: ReplicaStorage) -> int:
     """The highest unit that what is still valid says was synced."""
     known = [unit.synced_through for path in world.segments() for unit in units_of(world, path)]
     for path in world.segments():
@@ -84,7 +84,7 @@ def marked(world: World) -> int:
     return max(known)
 
 
-def assert_only_truth_is_served(world: World) -> int:
+def assert_only_truth_is_served(world: ReplicaStorage) -> int:
     """Every entry is as it was written, or Corrupted; the number of the latter."""
     log, corrupted = world.log, 0
     written = {entry.index: entry for entry in world.writer.entries}
@@ -98,7 +98,7 @@ def assert_only_truth_is_served(world: World) -> int:
     return corrupted
 
 
-def judge(world: World) -> None:
+def judge(world: ReplicaStorage) -> None:
     """What every damaged log must keep to. The log was opened, and its process killed, before."""
     first = world.log.condition
     paths = {path: world.disk.contents(path) for path in world.disk.paths()}
@@ -152,7 +152,7 @@ def test_a_damaged_synced_unit_is_never_cut_and_never_served(damage):
 @pytest.mark.parametrize("is_idle", [False, True])
 def test_what_a_lost_truncation_voided_is_never_served_however_often_it_is_opened(behind, is_idle):
     """Entries 5 to 8 were replaced in the lost unit; the old ones still lie in the one before."""
-    world = World(2, sizes=SMALL)
+    world = ReplicaStorage(2, sizes=SMALL)
     world.create()
     world.writer.commit = 3
     world.write_and_sync(8, 50)
@@ -269,7 +269,7 @@ def test_a_sector_that_cannot_be_read_is_damage_like_any_other():
 
 
 def test_rot_under_a_running_log_is_found_when_it_is_read_and_never_served():
-    world = World(2, sizes=SMALL)
+    world = ReplicaStorage(2, sizes=SMALL)
     world.create()
     world.write_and_sync(3, 500)
     path = world.segments()[-1]
@@ -281,7 +281,7 @@ def test_rot_under_a_running_log_is_found_when_it_is_read_and_never_served():
     assert len(world.log.damage) == 1
 
 
-def snapshot_of(world: World, position: int, content: bytes) -> SnapshotMeta:
+def snapshot_of(world: ReplicaStorage, position: int, content: bytes) -> SnapshotMeta:
     entry = world.writer.entries[position]
     meta = SnapshotMeta(entry.index, entry.term, entry.chain, entry.log_time, MEMBERS)
     writer = world.log.begin_snapshot(meta, lambda: None)
@@ -293,7 +293,7 @@ def snapshot_of(world: World, position: int, content: bytes) -> SnapshotMeta:
 
 @pytest.mark.parametrize("position", [3, 20, 50, 90, 100, -1])
 def test_a_damaged_snapshot_is_not_used_and_the_one_before_it_is(position):
-    world = World(2, sizes=SMALL)
+    world = ReplicaStorage(2, sizes=SMALL)
     world.create()
     world.write_and_sync(6, 100)
     older = snapshot_of(world, 2, b"older state")
@@ -311,7 +311,7 @@ def test_a_damaged_snapshot_is_not_used_and_the_one_before_it_is(position):
 
 
 def test_a_log_whose_snapshot_is_gone_is_damaged():
-    world = World(2, sizes=SMALL)
+    world = ReplicaStorage(2, sizes=SMALL)
     world.create()
     world.write_and_sync(2, 100)
     meta = SnapshotMeta(70, 2, b"c" * 16, 5, MEMBERS)
@@ -329,7 +329,7 @@ def test_a_log_whose_snapshot_is_gone_is_damaged():
 
 
 def test_a_truncation_below_the_commit_mark_is_damage():
-    world = World(2, sizes=SMALL)
+    world = ReplicaStorage(2, sizes=SMALL)
     world.create()
     world.write_and_sync(4, 100)
     world.writer.commit = 3

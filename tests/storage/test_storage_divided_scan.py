@@ -9,7 +9,7 @@ from compaction_world import append, make, run_pass
 from msgspec.structs import replace
 from repair_world import CLASSES, batch
 from storage_files import units_of
-from storage_world import INCARNATION, MEMBERS, World
+from storage_world import INCARNATION, MEMBERS, ReplicaStorage
 from support.pieces import encode_piece
 
 from raftq.past import steps
@@ -76,7 +76,7 @@ def copied(value):
 
 def eventful(rng):
     """A log with overwritten entries, resets and crashes."""
-    world = World(rng.getrandbits(30), sizes=Sizes(2_048, 8_192, 0))
+    world = ReplicaStorage(rng.getrandbits(30), sizes=Sizes(2_048, 8_192, 0))
     world.create()
     writer = world.writer
     for _ in range(rng.randrange(10, 70)):
@@ -183,7 +183,7 @@ def test_a_divided_scan_equals_a_whole_one(seed, monkeypatch):
 
 
 def steady(entries):
-    world = World(1, sizes=Sizes(4_096, 4_096, 0))
+    world = ReplicaStorage(1, sizes=Sizes(4_096, 4_096, 0))
     world.create()
     append(world, entries)
     return Directory.of(world)
@@ -198,7 +198,7 @@ def test_the_largest_task_of_a_scan_does_not_grow_with_the_log(monkeypatch):
 
 
 def test_a_summary_has_no_row_for_each_entry():
-    world = World()
+    world = ReplicaStorage()
     world.create()
     append(world, 200)
     directory = Directory.of(world)
@@ -231,7 +231,7 @@ def test_a_node_that_works_between_the_tasks_shows_no_damage(change, monkeypatch
 
 def with_kept(batches, *, per_piece):
     """A replica whose log begins after these batches."""
-    world, pieces, data = World(1, sizes=Sizes(2_048, 2_048, 0)), [], b""
+    world, pieces, data = ReplicaStorage(1, sizes=Sizes(2_048, 2_048, 0)), [], b""
     world.create()
     meta = SnapshotMeta(batches[-1].index, 1, bytes(16), 0, MEMBERS)
     world.write_and_sync(0, reset=install(world, meta))

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from storage_world import INCARNATION, MEMBERS, VirtualTime, World, Writer, publish
+from storage_world import INCARNATION, MEMBERS, ReplicaStorage, VirtualTime, Writer, publish
 from support import seeds
 
 from raftq import batch
@@ -149,7 +149,7 @@ def test_the_bytes_of_a_small_file():
 
 
 def test_the_bytes_of_a_snapshot():
-    world = World(1)
+    world = ReplicaStorage(1)
     world.create()
     writer = world.log.begin_snapshot(META, lambda: None)
     writer.write(b"first slice")
@@ -165,7 +165,7 @@ def test_the_bytes_of_a_patch():
     made = patch.Patch(writer.chain_at(1), tuple(writer.entries[1:4]))
     data = b"".join(map(bytes, patch.encode(made, INCARNATION)))
     golden("patch.hex", data)
-    world = World(1)
+    world = ReplicaStorage(1)
     file = world.disk.open("patch", create=True)
     file.write(0, [data])
     found = patch.read(file, incarnation=INCARNATION)
@@ -184,7 +184,7 @@ def test_the_bytes_of_a_patch():
 def test_the_bytes_of_a_whole_segment(monkeypatch):
     """A creation, two writes, a mark, an orderly end: what a running log leaves."""
     seeds.keep_fixed(monkeypatch)
-    world = World(1)
+    world = ReplicaStorage(1)
     world.create()
     world.write_and_sync(2, 20)
     world.writer.term, world.writer.vote, world.writer.commit = 2, 3, 1
@@ -198,7 +198,7 @@ def test_the_bytes_of_a_whole_segment(monkeypatch):
 def test_the_bytes_of_an_index(monkeypatch):
     """One segment with a reset, truncated entries, two terms, batches of two partitions."""
     seeds.keep_fixed(monkeypatch)
-    world = World(1, sizes=Sizes(2_048, 4_096, 0))
+    world = ReplicaStorage(1, sizes=Sizes(2_048, 4_096, 0))
     world.create()
     world.write_and_sync(3, 20)
     world.writer.term = 2
@@ -212,7 +212,7 @@ def test_the_bytes_of_an_index(monkeypatch):
 
 
 def test_a_segment_written_by_version_1_is_still_read():
-    world = World(1)
+    world = ReplicaStorage(1)
     world.disk.make_directory("group-1")
     file = world.disk.open("group-1/segment-00000001.log", create=True)
     file.write(0, [bytes.fromhex((GOLDEN / "segment.hex").read_text())])
@@ -330,7 +330,7 @@ def test_the_bytes_of_a_patch_without_bodies():
     made = patch.Patch(writer.chain_at(1), tuple(entries))
     data = b"".join(map(bytes, patch.encode(made, INCARNATION)))
     golden("patch_without_bodies.hex", data)
-    world = World(1)
+    world = ReplicaStorage(1)
     file = world.disk.open("patch", create=True)
     file.write(0, [data])
     found = patch.read(file, incarnation=INCARNATION)

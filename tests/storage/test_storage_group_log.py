@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 from storage_files import units_of
-from storage_world import MEMBERS, World
+from storage_world import MEMBERS, ReplicaStorage
 
 from raftq.limits import STALLED_SYNC_MICROS
 from raftq.raft.ready import SnapshotMeta
@@ -17,8 +17,8 @@ SMALL = Sizes(2_048, 8_192, 0)
 
 
 @pytest.fixture
-def world() -> World:
-    world = World(1)
+def world() -> ReplicaStorage:
+    world = ReplicaStorage(1)
     world.create()
     return world
 
@@ -124,7 +124,7 @@ def test_too_much_unsynced_is_busy_until_it_is_synced(world):
 
 
 def test_an_entry_larger_than_a_segment_gets_a_longer_one():
-    world = World(1, sizes=SMALL)
+    world = ReplicaStorage(1, sizes=SMALL)
     world.create()
     world.write_and_sync(1, 100)
     world.write_and_sync(1, 50_000)
@@ -137,7 +137,7 @@ def test_an_entry_larger_than_a_segment_gets_a_longer_one():
 
 
 def test_segments_double_up_to_the_largest():
-    world = World(1, sizes=SMALL)
+    world = ReplicaStorage(1, sizes=SMALL)
     world.create()
     for _ in range(60):
         world.write_and_sync(1, 700)
@@ -147,7 +147,7 @@ def test_segments_double_up_to_the_largest():
 
 @pytest.mark.parametrize(("size", "has_zeros"), [(30_000, True), (70_000, False)])
 def test_a_slow_log_gets_written_zeros_unless_its_units_are_large(monkeypatch, size, has_zeros):
-    world = World(1, sizes=Sizes(200_000, 200_000, 0))
+    world = ReplicaStorage(1, sizes=Sizes(200_000, 200_000, 0))
     world.create()
     prepare = Mock(wraps=world.disk.prepare)
     monkeypatch.setattr(world.disk, "prepare", prepare)
@@ -158,7 +158,7 @@ def test_a_slow_log_gets_written_zeros_unless_its_units_are_large(monkeypatch, s
 
 
 def test_while_a_spare_is_prepared_the_loop_does_not_wait():
-    world = World(1, sizes=SMALL, prepare_delay=100_000)
+    world = ReplicaStorage(1, sizes=SMALL, prepare_delay=100_000)
     world.create()
     operations = []
     for _ in range(6):
@@ -226,7 +226,7 @@ def test_a_failed_sync_stops_the_log_once_and_for_ever(world):
 
 def test_after_a_failed_sync_nothing_that_was_in_it_is_believed():
     """A process that starts again sees the pages in the cache; it writes them anew before it counts."""
-    world = World(1)
+    world = ReplicaStorage(1)
     world.create()
     world.write_and_sync()
     world.disk.fail_syncs(1)
@@ -280,7 +280,7 @@ def test_without_a_listener_a_failure_is_raised(world):
 
 
 def test_a_disk_that_fills_is_told_early_and_what_frees_space_still_fits():
-    world = World(1, sizes=Sizes(2_048, 8_192, 40_000), capacity_bytes=100_000)
+    world = ReplicaStorage(1, sizes=Sizes(2_048, 8_192, 40_000), capacity_bytes=100_000)
     world.create()
     world.tick()
     assert not world.log.is_full
@@ -299,7 +299,7 @@ def test_a_disk_that_fills_is_told_early_and_what_frees_space_still_fits():
 
 
 def test_when_no_spare_can_be_prepared_the_rest_of_the_disk_is_used():
-    world = World(1, sizes=Sizes(2_048, 8_192, 0), capacity_bytes=5_000)
+    world = ReplicaStorage(1, sizes=Sizes(2_048, 8_192, 0), capacity_bytes=5_000)
     world.create()
     for _ in range(6):
         world.write(1, 300)

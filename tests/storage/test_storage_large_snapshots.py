@@ -1,7 +1,7 @@
 """A large snapshot is synced in parts, and counts only when all of it is durable."""
 
 import pytest
-from storage_world import MEMBERS, World
+from storage_world import MEMBERS, ReplicaStorage
 
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage import snapshots
@@ -13,7 +13,7 @@ SLICES = [bytes([number]) * 600 for number in range(9)]
 def world(monkeypatch):
     monkeypatch.setattr(snapshots, "WRITE_BYTES", 100)
     monkeypatch.setattr(snapshots, "SYNC_BYTES", 1_000)
-    world = World(1)
+    world = ReplicaStorage(1)
     world.create()
     world.write_and_sync(3)
     return world

@@ -5,7 +5,7 @@ import json
 import pytest
 from compaction_world import make, run_pass
 from repair_world import batch
-from storage_world import World
+from storage_world import ReplicaStorage
 from typer.testing import CliRunner
 
 from raftq.cli.main import app
@@ -22,7 +22,7 @@ from raftq.storage.walk import Condition
 LIVE = {0, 31}
 
 
-def lay_out(world: World, root, node):
+def lay_out(world: ReplicaStorage, root, node):
     """The files of a world's log, as a node's directory."""
     world.kill()
     directory = root / node / "group-1"

@@ -15,7 +15,7 @@ from power_cuts import (
     rolling,
     run_to_the_end,
 )
-from storage_world import MEMBERS, World
+from storage_world import MEMBERS, ReplicaStorage
 
 from raftq.raft.ready import SnapshotMeta
 from raftq.sim.environment.disk import SimulatedCrash
@@ -23,7 +23,7 @@ from raftq.sim.environment.disk import SimulatedCrash
 SEEDS = range(1, 6)
 
 
-def append_under_load(world: World) -> None:
+def append_under_load(world: ReplicaStorage) -> None:
     """At least two units are unsynced most of the time."""
     world.create()
     for size in (100, 700, 40, 1_500, 300, 10):
@@ -33,7 +33,7 @@ def append_under_load(world: World) -> None:
     world.time.run()
 
 
-def truncating(world: World) -> None:
+def truncating(world: ReplicaStorage) -> None:
     world.create()
     world.write(5, 200)
     world.time.run()
@@ -48,7 +48,7 @@ def truncating(world: World) -> None:
     world.time.run()
 
 
-def voting(world: World) -> None:
+def voting(world: ReplicaStorage) -> None:
     world.create()
     for term in range(2, 7):
         world.writer.term, world.writer.vote = term, 0
@@ -59,7 +59,7 @@ def voting(world: World) -> None:
     world.time.run()
 
 
-def idling_and_closing(world: World) -> None:
+def idling_and_closing(world: ReplicaStorage) -> None:
     world.create()
     world.write(2, 300)
     world.idle()
@@ -74,7 +74,7 @@ def idling_and_closing(world: World) -> None:
     world.writer.persisted_through(world.writer.seq)
 
 
-def taking_snapshots(world: World) -> None:
+def taking_snapshots(world: ReplicaStorage) -> None:
     world.create()
     done = []
     for _ in range(3):
@@ -92,7 +92,7 @@ def taking_snapshots(world: World) -> None:
     assert len(done) == 3
 
 
-def installing_a_snapshot(world: World) -> None:
+def installing_a_snapshot(world: ReplicaStorage) -> None:
     world.create()
     world.write(4, 300)
     world.time.run()
@@ -140,8 +140,8 @@ def test_a_story_cut_at_every_operation_keeps_its_promises(story):
 def test_a_recovery_cut_at_every_operation_and_again_keeps_its_promises():
     """The tail is synced and reported, but nothing marks it: only its old copy may be relied on."""
 
-    def prepared(seed: int) -> World:
-        world = World(seed, sizes=SMALL)
+    def prepared(seed: int) -> ReplicaStorage:
+        world = ReplicaStorage(seed, sizes=SMALL)
         world.create()
         world.write_and_sync(2, 400)
         world.write_and_sync(1, 600)
@@ -149,7 +149,7 @@ def test_a_recovery_cut_at_every_operation_and_again_keeps_its_promises():
         world.power_loss()
         return world
 
-    def cut_open(world: World, after: int, how: str) -> bool:
+    def cut_open(world: ReplicaStorage, after: int, how: str) -> bool:
         world.disk.crash_at = world.disk.operations + after
         try:
             world.open()

@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from storage_world import MEMBERS, World, publish
+from storage_world import MEMBERS, ReplicaStorage, publish
 
 from raftq import batch
 from raftq.raft.entry import Command
@@ -19,7 +19,7 @@ class Explorer:
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        self.world = World(
+        self.world = ReplicaStorage(
             seed,
             sizes=Sizes(2_048, 8_192, 0),
             prepare_delay=self.random.choice([50, 2_000, 30_000]),

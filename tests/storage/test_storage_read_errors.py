@@ -4,7 +4,7 @@ import errno
 from contextlib import suppress
 
 import pytest
-from storage_world import INCARNATION, World
+from storage_world import INCARNATION, ReplicaStorage
 
 from raftq.sim.environment.disk import SimFile
 from raftq.storage.group_log import GroupLog, Sizes
@@ -17,7 +17,7 @@ SIZES = Sizes(16_384, 16_384, 0)
 
 def crashed_log(*, is_marked):
     """Several segments without indexes, so that recovery reads all of them."""
-    world = World(2, sizes=SIZES)
+    world = ReplicaStorage(2, sizes=SIZES)
     world.create()
     for number in range(14):
         world.writer.commit = max(0, 2 * number - 2)
@@ -75,7 +75,7 @@ def test_no_unreadable_block_has_a_lasting_effect(monkeypatch, is_marked, is_tol
 
 
 def test_a_location_is_forgotten_when_its_entry_is_replaced():
-    world = World(2, sizes=SIZES)
+    world = ReplicaStorage(2, sizes=SIZES)
     log = world.create()
     world.write_and_sync(4)
     world.disk.unreadable.add("segment-")
@@ -92,7 +92,7 @@ def test_a_location_is_forgotten_when_its_entry_is_replaced():
 
 
 def test_a_key_run_is_rebuilt_only_after_lasting_errors():
-    world = World()
+    world = ReplicaStorage()
     world.disk.make_directory("group-1")
     files = RunFiles(world.disk, world.time, "group-1")
     run = KeyRun(queue=1, partition=0, arrival=0, start=0, stop=10, checksum=0, rows=1)

@@ -2,7 +2,7 @@
 
 import pytest
 from storage_files import directory_of, find_unit, read_all
-from storage_world import MEMBERS, World
+from storage_world import MEMBERS, ReplicaStorage
 
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage.group_log import Condition, Sizes
@@ -14,9 +14,9 @@ SMALL = Sizes(2_048, 4_096, 0)
 
 
 @pytest.fixture
-def world() -> World:
+def world() -> ReplicaStorage:
     """Truncations, rolls, two recoveries, and entries behind the last mark."""
-    world = World(3, sizes=SMALL)
+    world = ReplicaStorage(3, sizes=SMALL)
     world.create()
     world.write_and_sync(6, 200)
     world.writer.term, world.writer.commit = 2, 3

@@ -4,7 +4,7 @@ import errno
 
 import pytest
 from storage_files import units_of
-from storage_world import MEMBERS, World, make_batch
+from storage_world import MEMBERS, ReplicaStorage, make_batch
 
 from raftq import batch
 from raftq.errors import Corrupted
@@ -19,8 +19,8 @@ SMALL = Sizes(2_048, 8_192, 0)
 
 
 @pytest.fixture
-def world() -> World:
-    world = World(1)
+def world() -> ReplicaStorage:
+    world = ReplicaStorage(1)
     world.create()
     return world
 
@@ -58,7 +58,7 @@ def test_who_reads_on_costs_no_entry_a_second_read(world, monkeypatch):
 
 
 def test_batches_are_found_by_offset_across_entries_segments_and_a_restart():
-    world = World(1, sizes=SMALL)
+    world = ReplicaStorage(1, sizes=SMALL)
     world.create()
     for base in range(0, 60, 6):
         commands = [make_batch(base), make_batch(base, partition=3), make_batch(base + 3)]
@@ -134,7 +134,7 @@ def test_a_body_replaced_by_its_digest_is_no_batch_but_those_behind_it_are_found
 # --- Snapshots ---------------------------------------------------------------------------------
 
 
-def take_snapshot(world: World, slices: list[bytes], done: list[int]) -> SnapshotMeta:
+def take_snapshot(world: ReplicaStorage, slices: list[bytes], done: list[int]) -> SnapshotMeta:
     last = world.writer.entries[-1]
     meta = SnapshotMeta(last.index, last.term, last.chain, last.log_time, MEMBERS)
     writer = world.log.begin_snapshot(meta, lambda: done.append(last.index))
@@ -181,7 +181,7 @@ def test_a_snapshot_travels_in_pieces_of_any_size_and_is_checked_as_a_whole(worl
         pieces.append(piece)
         position += len(piece)
     for spoilt in (False, True):
-        other = World(9)
+        other = ReplicaStorage(9)
         other.create()
         over = []
         receiver = other.log.begin_snapshot(meta, lambda over=over: over.append(1))

@@ -16,7 +16,7 @@ from repair_world import (
     served,
 )
 from storage_files import directory_of, read_all, units_of
-from storage_world import MEMBERS, World, publish
+from storage_world import MEMBERS, ReplicaStorage, publish
 
 from raftq.errors import Corrupted
 from raftq.raft.entry import without_bodies
@@ -73,7 +73,7 @@ def test_after_a_restart_a_repaired_log_is_sound_without_a_peer():
     assert world.disk.contents(path) == damaged, "what is damaged is not touched"
 
 
-def rejected(world: World, patch: Patch) -> None:
+def rejected(world: ReplicaStorage, patch: Patch) -> None:
     heard = []
     before = list(world.log.holes)
     world.log.patches.write(patch, heard.append)
@@ -84,9 +84,9 @@ def rejected(world: World, patch: Patch) -> None:
     assert not [path for path in world.disk.paths() if "patch" in path]
 
 
-def other_history(world: World, first: int, last: int) -> Patch:
+def other_history(world: ReplicaStorage, first: int, last: int) -> Patch:
     """Entries that follow from the same beginning, and are not what this log held."""
-    other = World(9)
+    other = ReplicaStorage(9)
     other.writer.entries = world.writer.entries[: first - 1]
     other.writer.write([[publish(5, 3, n - 1, b"false", 1)] for n in range(first, last + 1)])
     return Patch(world.writer.chain_at(first - 1), tuple(other.writer.entries[first - 1 :]))
@@ -361,7 +361,7 @@ def test_a_lost_end_of_the_log_is_known_by_its_chain():
 
 
 def test_a_log_that_lost_the_snapshot_it_begins_with_says_so():
-    world = World(2, sizes=SMALL)
+    world = ReplicaStorage(2, sizes=SMALL)
     world.create()
     world.write_and_sync(2, 100)
     meta = SnapshotMeta(70, 2, b"c" * 16, 5, MEMBERS)

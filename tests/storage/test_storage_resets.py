@@ -5,7 +5,7 @@ import random
 import pytest
 from compaction_world import SMALL, append, run_pass, snapshot
 from repair_world import batch, piece
-from storage_world import MEMBERS, World, publish
+from storage_world import MEMBERS, ReplicaStorage, publish
 
 from raftq.errors import Corrupted
 from raftq.raft.ready import SnapshotMeta
@@ -15,9 +15,9 @@ from raftq.storage.reader import read_replica
 from raftq.storage.unconfirmed import STUCK_ROUNDS_MAX
 
 
-def follower(count: int, *, keeps_history: bool = True) -> World:
+def follower(count: int, *, keeps_history: bool = True) -> ReplicaStorage:
     """Its last entry is not known to be committed."""
-    world = World(3, sizes=SMALL, keeps_history=keeps_history)
+    world = ReplicaStorage(3, sizes=SMALL, keeps_history=keeps_history)
     world.create()
     append(world, count)
     return world
@@ -28,7 +28,7 @@ def peer():
     return follower(120)
 
 
-def install(world: World, peer: World, index: int) -> None:
+def install(world: ReplicaStorage, peer: ReplicaStorage, index: int) -> None:
     meta = SnapshotMeta(index, 1, peer.writer.chain_at(index), 1_000 + index, MEMBERS)
     writer = world.log.begin_snapshot(meta, lambda: None)
     writer.write(b"a state")
@@ -38,7 +38,7 @@ def install(world: World, peer: World, index: int) -> None:
     world.time.run()
 
 
-def fetch(world: World, peer: World, first: int, last: int) -> None:
+def fetch(world: ReplicaStorage, peer: ReplicaStorage, first: int, last: int) -> None:
     while last >= first:
         patch = suffix(peer.log, first, last, 3_000)
         heard = []
@@ -48,22 +48,22 @@ def fetch(world: World, peer: World, first: int, last: int) -> None:
         last = patch.first - 1
 
 
-def restart(world: World) -> None:
+def restart(world: ReplicaStorage) -> None:
     world.power_loss()
     world.open()
 
 
-def finish(world: World, steps) -> None:
+def finish(world: ReplicaStorage, steps) -> None:
     for _ in steps:
         world.time.run()
 
 
-def check_offsets(world: World, start: int, stop: int) -> None:
+def check_offsets(world: ReplicaStorage, start: int, stop: int) -> None:
     found = world.log.batches(5, 3, start, stop, 1 << 30)
     assert [bytes(each.data) for each in found] == [batch(each) for each in range(start, stop)]
 
 
-def offline(world: World):
+def offline(world: ReplicaStorage):
     return read_replica(
         world.disk.names("group-1"), lambda name: world.disk.open(f"group-1/{name}")
     )
@@ -328,13 +328,13 @@ def test_entries_after_a_skipped_range_return_after_a_read_error(peer):
     assert len(world.log.entries(71, 81, 1 << 20)) == 10
 
 
-def extend_back(world: World, peer: World, index: int) -> None:
+def extend_back(world: ReplicaStorage, peer: ReplicaStorage, index: int) -> None:
     base = SnapshotMeta(index, 0, peer.writer.chain_at(index), 0, MEMBERS)
     world.log.compaction.begin_before(base)
     world.time.run()
 
 
-def append_conflicting(world: World, count: int) -> None:
+def append_conflicting(world: ReplicaStorage, count: int) -> None:
     for _ in range(count):
         world.log.write(
             world.writer.write([[publish(5, 3, world.writer.last_index, batch(999), 1)]])
@@ -444,7 +444,7 @@ def test_a_snapshot_during_the_packing_of_a_reset_leaves_neither_reset(peer):
 
 @pytest.mark.parametrize("seed", range(40))
 def test_a_power_loss_in_a_roll_that_skips_a_sequence_loses_no_state(seed):
-    world = World(seed, sizes=SMALL)
+    world = ReplicaStorage(seed, sizes=SMALL)
     world.create()
     append(world, 3)  # The spare is now larger than the segment that an early roll begins.
     assert any("spare-" in path for path in world.disk.paths())

@@ -8,7 +8,7 @@ import pytest
 from compaction_world import SMALL, append, judge_by, make, open_again, run_pass, snapshot
 from repair_world import batch, open_with_hole, piece
 from repair_world import make as make_without_snapshots
-from storage_world import World, publish
+from storage_world import ReplicaStorage, publish
 
 from raftq.errors import Corrupted
 from raftq.raft.entry import ENTRY_HEADER_BYTES, without_bodies
@@ -86,7 +86,7 @@ def put(world, count, commit, *, truncate_from=0):
 
 def test_truncated_entries_do_not_come_back_when_the_truncation_is_lost():
     """It was in a segment before one that is packed, of which no unit is left."""
-    world = World(3, sizes=SMALL)
+    world = ReplicaStorage(3, sizes=SMALL)
     world.create()
     grow(world, 3)
     committed = world.writer.last_index

@@ -4,7 +4,7 @@ import random
 
 import pytest
 from repair_world import heal
-from storage_world import World, make_batch, publish
+from storage_world import ReplicaStorage, make_batch, publish
 
 from raftq.batch import IMPORTED, encode, encode_stamp
 from raftq.errors import Corrupted
@@ -18,8 +18,10 @@ KEY = (5, 3)
 END = 1 << 40
 
 
-def fill(chance: random.Random, *, imported_entries: int) -> tuple[World, list[StoredBatch]]:
-    world = World(1, sizes=Sizes(65_536, 131_072, 0))
+def fill(
+    chance: random.Random, *, imported_entries: int
+) -> tuple[ReplicaStorage, list[StoredBatch]]:
+    world = ReplicaStorage(1, sizes=Sizes(65_536, 131_072, 0))
     world.create()
     written, offset, other = [], 0, 0
     for index in range(1, 161):
@@ -47,7 +49,7 @@ def fill(chance: random.Random, *, imported_entries: int) -> tuple[World, list[S
     return world, written
 
 
-def compare(world: World, written: list[StoredBatch], chance: random.Random) -> None:
+def compare(world: ReplicaStorage, written: list[StoredBatch], chance: random.Random) -> None:
     assert world.log.batches(*KEY, 0, END, END) == written
     for _ in range(25):
         start = chance.randrange(written[-1].base_offset + 5)
@@ -61,7 +63,7 @@ def compare(world: World, written: list[StoredBatch], chance: random.Random) -> 
         assert world.log.batches(*KEY, start, stop, max_bytes) == expected
 
 
-def flip(world: World, data: bytes, byte: int) -> None:
+def flip(world: ReplicaStorage, data: bytes, byte: int) -> None:
     (path,) = [path for path in world.segments() if data in world.disk.contents(path)]
     world.disk.flip_bit(path, world.disk.contents(path).index(data) + byte)
 
@@ -100,7 +102,7 @@ def test_an_intact_batch_of_a_lost_entry_is_not_served():
 
 @pytest.mark.parametrize("byte", [0, 1, 15, 16])
 def test_a_damaged_stamp_in_the_middle_of_an_import_is_found(byte):
-    world = World(1)
+    world = ReplicaStorage(1)
     world.create()
     data = encode([b"m"], queue=5, partition=3)
     stamps = [encode_stamp(*KEY, offset, 1, IMPORTED | 1, 100) for offset in range(9)]
@@ -113,7 +115,7 @@ def test_a_damaged_stamp_in_the_middle_of_an_import_is_found(byte):
 
 
 def test_a_queued_batch_does_not_overtake_one_that_did_not_fit():
-    world = World(1)
+    world = ReplicaStorage(1)
     world.create()
     world.log.write(world.writer.write([[make_batch(0, 1)]]))
     world.disk.stall(500_000)

@@ -5,7 +5,7 @@ import itertools
 import pytest
 from power_cuts import crash, play, recovering_a_tail, rolling, run_to_the_end
 from storage_files import find_unit, units_of
-from storage_world import World
+from storage_world import ReplicaStorage
 
 from raftq.errors import Corrupted
 from raftq.ids import NEVER
@@ -15,18 +15,18 @@ from raftq.storage.group_log import Condition, Sizes
 from raftq.storage.unit import UNIT_HEADER_BYTES
 
 
-def rot(world: World, write_seq: int) -> None:
+def rot(world: ReplicaStorage, write_seq: int) -> None:
     path, header = find_unit(world, write_seq)
     world.disk.flip_bit(path, header.position + UNIT_HEADER_BYTES + header.body_bytes // 2, 3)
 
 
-def wipe(world: World, write_seq: int) -> None:
+def wipe(world: ReplicaStorage, write_seq: int) -> None:
     path, header = find_unit(world, write_seq)
     world.disk.zero(path, header.position, header.end)
 
 
-def world_with(writes: int) -> World:
-    world = World(1)
+def world_with(writes: int) -> ReplicaStorage:
+    world = ReplicaStorage(1)
     world.create()
     for _ in range(writes):
         world.write_and_sync(2, 700)
@@ -182,7 +182,7 @@ def test_a_sequence_is_never_used_twice_not_even_one_of_a_temporary_file():
 
 
 def test_a_newest_segment_without_header_is_unused_when_no_unit_in_it_verifies():
-    world = World(1, sizes=Sizes(2_048, 8_192, 0))
+    world = ReplicaStorage(1, sizes=Sizes(2_048, 8_192, 0))
     world.create()
     for _ in range(2):
         world.write_and_sync(1, 400)
@@ -197,7 +197,7 @@ def test_a_newest_segment_without_header_is_unused_when_no_unit_in_it_verifies()
 
 
 def test_a_newest_segment_without_header_that_holds_marked_units_is_damage_and_stays():
-    world = World(1, sizes=Sizes(2_048, 8_192, 0))
+    world = ReplicaStorage(1, sizes=Sizes(2_048, 8_192, 0))
     world.create()
     for _ in range(8):
         world.write_and_sync(1, 400)
@@ -214,7 +214,7 @@ def test_a_newest_segment_without_header_that_holds_marked_units_is_damage_and_s
 
 
 def test_the_first_unit_of_a_segment_is_written_only_after_the_old_one_is_synced():
-    world = World(1, sizes=Sizes(2_048, 8_192, 0))
+    world = ReplicaStorage(1, sizes=Sizes(2_048, 8_192, 0))
     operations = []
     world.disk.on_operation = lambda _, kind, path: operations.append((kind, path))
     world.create()

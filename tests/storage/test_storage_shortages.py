@@ -4,14 +4,14 @@ import errno
 import random
 
 import pytest
-from storage_world import World
+from storage_world import ReplicaStorage
 
 from raftq.storage.group_log import Condition, Sizes
 from raftq.storage.reader import read_replica
 
 
 def small_log(seed=1, writes=3):
-    world = World(seed, sizes=Sizes(2_048, 2_048, 0))
+    world = ReplicaStorage(seed, sizes=Sizes(2_048, 2_048, 0))
     world.create()
     for _ in range(writes):
         world.write_and_sync(1, 1_200)

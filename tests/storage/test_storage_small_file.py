@@ -3,14 +3,14 @@
 import itertools
 
 import pytest
-from storage_world import World
+from storage_world import ReplicaStorage
 
 from raftq.sim.environment.disk import SimulatedCrash
 from raftq.storage import small_file
 
 
 def test_what_was_saved_is_loaded_and_what_never_was_is_none():
-    disk = World().disk
+    disk = ReplicaStorage().disk
     assert small_file.load(disk, "node") is None
     small_file.save(disk, "node", b"one")
     small_file.save(disk, "node", b"two")
@@ -22,7 +22,7 @@ def test_what_was_saved_is_loaded_and_what_never_was_is_none():
 @pytest.mark.parametrize("how", ["kill", "power"])
 def test_a_save_cut_at_every_operation_leaves_the_old_or_the_new(how):
     for after, seed in itertools.product(range(1, 20), range(1, 6)):
-        disk = World(seed).disk
+        disk = ReplicaStorage(seed).disk
         small_file.save(disk, "node", b"old" * 300)
         disk.crash_at = disk.operations + after
         try:
@@ -39,7 +39,7 @@ def test_a_save_cut_at_every_operation_leaves_the_old_or_the_new(how):
 
 
 def test_a_save_onto_a_full_disk_keeps_the_old():
-    disk = World().disk
+    disk = ReplicaStorage().disk
     small_file.save(disk, "node", b"old")
     disk.capacity_bytes = disk.used_bytes + 10
     with pytest.raises(OSError, match="space"):

@@ -18,7 +18,7 @@ from raftq.spark.tables import arrow_schema, columns_of, schema_of
 from support.archive_world import archive
 from support.server_moves import cancel, groups_of, held_at_fence, move, start_move
 from support.server_offline import save
-from support.server_world import World
+from support.server_world import ServerCluster
 
 SHORT_INTERVALS = IntervalSizes(interval_entries=9, chunk_bytes=600, merge_bytes=300)
 GROUPS = 3
@@ -132,7 +132,7 @@ class Workload:
 
 
 def record(root, seed):
-    with World("n1", groups=GROUPS, seed=seed) as world:
+    with ServerCluster("n1", groups=GROUPS, seed=seed) as world:
         world.carry_out(Workload(seed).run)
         world.run(3)
         archive(world, store := MemoryStore(), sizes=SHORT_INTERVALS)

@@ -4,7 +4,7 @@ from raftq.backup.create import create
 from raftq.backup.repository import BackupRepository
 from raftq.backup.restore import restore
 from raftq.sim.backups.store import MemoryStore
-from support.server_world import World
+from support.server_world import ServerCluster
 
 HOUR = 3_600
 
@@ -36,7 +36,7 @@ def in_new_cluster(repository, work, **options):
         await restore(client, repository, repository.manifest(), **options)
         return await work(client)
 
-    with World("n1", seed=9) as world:
+    with ServerCluster("n1", seed=9) as world:
         return run(world, restored)
 
 

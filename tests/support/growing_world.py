@@ -6,12 +6,12 @@ from raftq.host import Member
 from raftq.server import Address, Node, NodeConfig
 from raftq.server.routing.leaders import voter_nodes
 from raftq.sim.environment.hardware import Hardware
-from support.server_world import CLIENT_PORT, PEER_PORT, World
+from support.server_world import CLIENT_PORT, PEER_PORT, ServerCluster
 
 BODIES = [b"%d" % number for number in range(12)]
 
 
-class Growing(World):
+class Growing(ServerCluster):
     """A world that takes more machines, with one client that knows only n1."""
 
     def boot(self, host, *, join="n1", name=None, **options):

@@ -11,10 +11,10 @@ from raftq.placement import partition_for
 from raftq.server import Address, NodeConfig
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.operators import recovering
-from support.server_world import CLIENT_PORT, PEER_PORT, SHORT_LOGS, World
+from support.server_world import CLIENT_PORT, PEER_PORT, SHORT_LOGS, ServerCluster
 
 
-class Disaster(World):
+class Disaster(ServerCluster):
     """`size` initial members, and the queue "q" with a partition in every group."""
 
     def __init__(self, size, *, seed=1, tuning=SHORT_LOGS, **options):

@@ -9,7 +9,7 @@ from raftq import AsyncClient
 from raftq.security import scram
 from raftq.wire import handshake
 from raftq.wire.frames import FrameKind
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 PASSWORD = "correct horse"
 
@@ -19,7 +19,7 @@ def verifier(password=PASSWORD):
     return scram.make_verifier(password, bytes(16), scram.TOKEN_ITERATIONS)
 
 
-class SecuredWorld(World):
+class SecuredWorld(ServerCluster):
     """`settings` apply to nodes that start later. All users have the same password."""
 
     def __init__(self, *names, secured=True, **options):

@@ -209,7 +209,7 @@ def read_bodies(batches):
     return [body for each in batches.batches for body in batch.Batch(each.data).bodies()]
 
 
-class World:
+class ServerCluster:
     """A cluster. Use as a context manager."""
 
     def __init__(self, *names, seed=1, groups=0, start=True, tuning=SHORT_LOGS, **config):

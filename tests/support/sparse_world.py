@@ -9,7 +9,7 @@ from raftq.federation.mirrors.mirror import Mirror
 from raftq.queue.commands.removal import encode_remove_messages
 from raftq.queue.replies import Removed
 from support.kept_files import TUNING
-from support.server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, ServerCluster
 
 LOG = {"retain": "log", "index_keys": True, "audit_retention": 0}
 
@@ -22,7 +22,7 @@ END = sum(SIZES)
 LEFT = [offset for offset in range(END) if offset not in GONE]
 
 
-class SparseWorld(World):
+class SparseWorld(ServerCluster):
     """A cluster with one group. Its scenarios get a client that can also read batches."""
 
     def __init__(self, *names, **options):

@@ -7,12 +7,12 @@ from copy import deepcopy
 from raftq import AsyncClient
 from raftq.sim.environment.hardware import Hardware
 from raftq.standby.mirror import StandbyMirror
-from support.server_world import CLIENT_PORT, SHORT_LOGS, World
+from support.server_world import CLIENT_PORT, SHORT_LOGS, ServerCluster
 
 HOUR = 3_600
 
 
-class Site(World):
+class Site(ServerCluster):
     """Another cluster beside `world`."""
 
     def __init__(self, world, names, *, seed, groups, tuning):
@@ -26,7 +26,7 @@ class Sites:
 
     def __init__(self, *, nodes=1, seed=1, groups=(2, 3), tuning=SHORT_LOGS):
         east, west = ([f"{side}{at}" for at in range(1, nodes + 1)] for side in "ew")
-        self.east = World(*east, seed=seed, groups=groups[0], tuning=tuning)
+        self.east = ServerCluster(*east, seed=seed, groups=groups[0], tuning=tuning)
         self.west = Site(self.east, west, seed=seed, groups=groups[1], tuning=tuning)
         self.machine = Hardware(self.east.loop, self.east.fabric, "mirror", seed=seed)
 

@@ -6,7 +6,7 @@ from raftq.server.replicas import recover
 from raftq.storage.reader import entries_in, read_replica
 from support.lost_majority import Offline
 from support.replacing import restore
-from support.server_world import SECOND, World
+from support.server_world import SECOND, ServerCluster
 
 
 class StoppedCluster:
@@ -14,7 +14,7 @@ class StoppedCluster:
 
     def __init__(self, names, scenario, *, tuning, **config):
         self.names, self.tuning = names, tuning
-        with World(*names, groups=1, tuning=tuning, **config) as world:
+        with ServerCluster(*names, groups=1, tuning=tuning, **config) as world:
             began = world.client_environment.clock.wall()
             world.carry_out(scenario)
             world.run(5)
@@ -27,7 +27,7 @@ class StoppedCluster:
     @contextmanager
     def copy(self):
         """A world whose nodes have these files, and are not running."""
-        with World(*self.names, groups=1, tuning=self.tuning, start=False, seed=2) as world:
+        with ServerCluster(*self.names, groups=1, tuning=self.tuning, start=False, seed=2) as world:
             world.run(self.seconds)
             for name, files in self.files.items():
                 restore(world.machines[name].disk, files)

@@ -3,7 +3,7 @@
 import asyncio
 from functools import partial
 
-from support.server_world import World
+from support.server_world import ServerCluster
 
 from raftq.worker.burst import BurstWaiter
 
@@ -20,7 +20,7 @@ def test_a_burst_waits_for_the_job_of_another_worker():
         await client.ack(running_elsewhere)
         await asyncio.wait_for(waiting, 1)
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario)
 
 
@@ -34,5 +34,5 @@ def test_a_burst_waits_until_its_first_receive_has_created_the_subscription():
         await client.receive("jobs", subscription="new")
         await asyncio.wait_for(waiting, 1)
 
-    with World("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario)

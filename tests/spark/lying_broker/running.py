@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from support.server_offline import save
-from support.server_world import SHORT_LOGS, World
+from support.server_world import SHORT_LOGS, ServerCluster
 
 from lying_broker.bugs import BUGS
 from lying_broker.scenarios import SNAPSHOT_ENTRIES
@@ -27,7 +27,7 @@ def run_scenario(bug, directory, seed=1):
         results.append(await bug.scenario(client))
 
     tuning = _EARLY_SNAPSHOTS if bug.before_restart else SHORT_LOGS
-    with World(_NODE, groups=3, tuning=tuning, seed=seed) as world:
+    with ServerCluster(_NODE, groups=3, tuning=tuning, seed=seed) as world:
         if bug.before_restart:
             world.carry_out(bug.before_restart, ledger=directory / _LEDGER)
             world.run(1)
