@@ -126,7 +126,7 @@ def delay_second_group(monkeypatch, step):
 
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize("copy", [by_backup, by_standby])
-def test_what_a_cut_holds(monkeypatch, copy, seed):
+def test_a_cut_holds_the_operations_that_a_backup_or_standby_promises(monkeypatch, copy, seed):
     async def scenario(east, west):
         clients = Clients(east, clock_of(sites.east if copy is by_backup else sites.west), seed)
         await clients.prepare()

@@ -56,7 +56,7 @@ def squeezed(codec, blobs):
 
 
 @each_codec
-def test_what_was_sent_comes_back(codec):
+def test_a_compressed_batch_decodes_to_its_input(codec):
     data = encode(**GIVEN, compression=codec)
     assert len(data) < len(PLAIN)
     batch = Batch(data)

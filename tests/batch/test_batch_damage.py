@@ -207,7 +207,7 @@ def test_a_short_judgement_is_that_of_all_rules(batch):
 
 
 @pytest.mark.parametrize("batch", [PLAIN, FULL, KEYED], ids=["plain", "full", "one"])
-def test_who_has_read_the_header_is_told_of_the_rest(batch):
+def test_verify_with_a_parsed_header_still_finds_a_damaged_payload(batch):
     header = read_header(batch)
     assert verify(batch, header) is header
     for position in range(HEADER_BYTES, len(batch)):

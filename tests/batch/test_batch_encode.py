@@ -95,7 +95,7 @@ def seen_in(batch):
 
 @given(batches(), st.sampled_from([bytes, bytearray, memoryview]))
 @settings(deadline=None, max_examples=200, derandomize=True)
-def test_what_goes_in_comes_out(fields, buffer):
+def test_a_batch_decodes_to_the_fields_that_were_encoded(fields, buffer):
     data = encode(**fields)
     header = verify(data)
     assert header == read_header(data)

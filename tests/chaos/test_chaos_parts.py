@@ -88,7 +88,7 @@ EXPECTED = {
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_what_is_broken_is_found(tmp_path, name):
+def test_each_broken_run_yields_its_violation(tmp_path, name):
     assert EXPECTED[name] in judged(tmp_path, *BROKEN[name]).violations[0]
 
 
@@ -142,7 +142,7 @@ class Everything(random.Random):
         return 0.0
 
 
-def test_what_was_synced_stays_and_the_rest_goes(tmp_path):
+def test_a_power_loss_image_keeps_synced_writes_and_drops_unsynced_ones(tmp_path):
     directory, saved = tmp_path / "n1", tmp_path / "saved"
     directory.mkdir()
     saved.mkdir()

@@ -14,7 +14,7 @@ def test_time_is_divided_into_running_blocked_and_waiting_for_a_core():
     ]
 
 
-def test_what_only_slow_jobs_meet_ranks_above_what_all_do():
+def test_a_cause_found_only_in_slow_jobs_ranks_above_a_common_one():
     jobs = [(100 * number, 100 * number + 20) for number in range(49)] + [(5_000, 5_030)]
     spans = [Span(end - 20, end, "sync") for _, end in jobs]
     spans += [Span(4_990, 5_010, "collection"), Span(20, 100, "between jobs")]

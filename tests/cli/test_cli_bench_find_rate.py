@@ -75,7 +75,9 @@ def test_one_pause_does_not_lower_the_result():
         ((0.2, 0.0, 0.001), 0.1, "unknown", "no core and no disk"),
     ],
 )
-def test_what_limited_the_rate(second_node, generator_share, kind, said):
+def test_find_bottleneck_names_the_resource_that_limited_the_rate(
+    second_node, generator_share, kind, said
+):
     nodes = [NodeStrain("n1", 0.1, 0.0, 0.0), NodeStrain("n2", *second_node)]
     is_limit = generator_share > 0.9
     found = find_bottleneck(nodes, generator_share=generator_share, is_generator_limit=is_limit)

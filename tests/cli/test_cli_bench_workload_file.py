@@ -56,7 +56,7 @@ def test_the_example(read, data):
         ),
     ],
 )
-def test_what_a_key_means(read, text, fields):
+def test_each_workload_key_sets_its_fields(read, text, fields):
     assert read(text).fields == fields
 
 

@@ -61,7 +61,7 @@ def test_ratios_are_taken_within_rounds_and_a_failed_round_has_none(script):
 @pytest.mark.parametrize(
     ("nodes", "starts"), [("shared", [1, 1]), ("own", [3, 1]), ("last", [3, 3])]
 )
-def test_who_gets_new_nodes(script, nodes, starts):
+def test_the_nodes_option_decides_which_brokers_restart_each_round(script, nodes, starts):
     brokers = Ours(), FakeBroker()
     rows = rows_of(script(nodes, raftq=[1] * 3, fake=[1] * 3), *brokers)
     assert [each.calls.count("start") for each in brokers] == starts

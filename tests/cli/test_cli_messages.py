@@ -25,7 +25,7 @@ def test_arguments_are_messages(client, objects):
     assert receipts[0]["chain"] == "01" * 16
 
 
-def test_what_was_sent_is_told_although_the_rest_found_no_room(client, run):
+def test_a_partial_send_to_a_full_queue_reports_the_sent_messages(client, run):
     """Whoever repeats the command would send it twice."""
     client.room = 3
     result = run("send", "orders", *"abcde", "--json")

@@ -75,7 +75,7 @@ def settings(**given):
     return load_settings(None, {"name": "n1", "data": "nowhere", **given})
 
 
-def test_who_belongs_to_the_cluster_must_be_said():
+def test_the_member_list_is_required_and_must_include_this_node():
     with pytest.raises(InvalidArgument, match="--cluster"):
         settings().members()
     assert settings(peer_listen="a:1").members() == {"n1": "a:1"}

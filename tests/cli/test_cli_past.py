@@ -117,7 +117,7 @@ def test_a_moment_is_shown(cluster, objects, run):
     assert "and 1 more ranges; --limit 0 shows all" in shown
 
 
-def test_who_had_a_message_until_when(cluster, objects, run):
+def test_history_shows_the_session_and_deadline_of_a_delivery(cluster, objects, run):
     of_cluster, *_ = cluster
     events = objects("queue", "history", "orders", "--offset", 0, *of_cluster)
     assert [event["what"] for event in events] == [
@@ -137,7 +137,7 @@ def test_who_had_a_message_until_when(cluster, objects, run):
     )
 
 
-def test_what_cannot_be_shown_is_a_line_that_says_what_can(cluster, run):
+def test_a_query_outside_the_history_names_the_available_range(cluster, run):
     of_cluster, of_files, _ = cluster
     for where in (of_cluster, of_files):
         for moment in (("--time", "2001-01-01"), ("--time", "2286-01-01"), ("--index", 9_999)):

@@ -367,7 +367,7 @@ def test_a_send_that_is_interrupted_says_how_many_were_sent(tmp_path):
     asyncio.run(main())
 
 
-def test_nobody_answering_is_an_error(tmp_path):
+def test_an_unreachable_cluster_is_a_one_line_error(tmp_path):
     done = raftq("queue", "list", "--url", "raftq://127.0.0.1:1", "--timeout", "0.5")
     assert (done.returncode, done.stdout) == (1, b"")
     assert done.stderr.startswith(b"ConnectionFailed: ")

@@ -390,7 +390,7 @@ def test_status_shows_the_load_of_every_node(client, run):
     assert ["orders", "1", "1100/s", "0.4/s", "0/s"] in lines
 
 
-def test_status_says_who_asks_for_a_place_and_what_still_changes(client, run, monkeypatch):
+def test_status_shows_pending_replacements_and_replica_changes(client, run, monkeypatch):
     found = copy.deepcopy(STATUS)
     found["nodes"][0]["replacement"] = True
     found["changing"] = [

@@ -141,7 +141,7 @@ def test_a_flush_that_was_cut_off_makes_nothing_stale():
     run(scenario)
 
 
-def test_what_could_not_be_nacked_comes_back():
+def test_a_message_whose_nack_failed_is_redelivered():
     """It is not kept alive for ever by the consumer that failed to say so."""
 
     async def scenario(cluster):
@@ -179,7 +179,7 @@ def test_a_queue_that_was_made_anew_is_not_deleted_by_a_repeated_request():
     run(scenario)
 
 
-def test_who_asks_again_hears_that_the_node_was_replaced():
+def test_a_retried_replace_node_succeeds_after_a_lost_response():
     """It is up by then, and an error for anybody who asks for the first time."""
 
     async def scenario(cluster):

@@ -93,7 +93,7 @@ def test_a_key_is_replaced_by_putting_another_before_it():
     run(scenario)
 
 
-def test_what_was_changed_or_never_sealed_is_told():
+def test_opening_a_tampered_or_unencrypted_body_fails():
     ring = Keyring(KEYS, Entropy())
     sealed = ring.sealer("orders", is_encrypted=True)(b"x" * 10)
     assert ring.open(sealed) == b"x" * 10
@@ -130,7 +130,7 @@ def test_malformed_keys_are_not_shown(form):
     assert KEY.hex()[:8] not in str(refused.value)
 
 
-def test_who_has_a_key_never_sends_in_clear():
+def test_a_client_with_a_key_never_sends_plaintext():
     """Whatever the cluster says of its queues: it may have made them again without encryption."""
 
     async def scenario(cluster):

@@ -58,7 +58,7 @@ async def fail_in_a_transaction(cluster, client):
     ],
     ids=["consumer", "auto_ack", "cut_off", "transaction", "failed_transaction"],
 )
-def test_whoever_is_closed_takes_its_messages_along(leave):
+def test_closing_a_consumer_or_transaction_frees_its_messages(leave):
     async def scenario(cluster):
         cluster.create_queue("orders", delivery_limit=0)
         async with cluster.client() as client:

@@ -93,7 +93,7 @@ async def send_to(client, group):
     await client.send("orders", b"x", key=b"%d" % number)
 
 
-def test_who_leads_is_asked_of_a_node_that_was_heard_a_moment_ago():
+def test_the_leader_lookup_goes_to_a_recently_responsive_node():
     """A connection that is seldom used may be dead for a second before that is noticed."""
 
     async def scenario(cluster):
@@ -132,7 +132,7 @@ def test_no_node_at_all():
 
 
 @pytest.mark.parametrize("silent", [("n1",), ("n1", "n2"), ("n1", "n2", "n3")])
-def test_nobody_waits_for_silent_nodes_beyond_his_time(silent):
+def test_silent_nodes_do_not_delay_a_send_beyond_its_timeout(silent):
     """A paused node accepts connections and says nothing, not even to a greeting."""
 
     async def scenario(cluster):

@@ -227,7 +227,7 @@ def test_leaving_a_consumer_that_acknowledges_by_itself_loses_next_to_nothing():
     run(scenario)
 
 
-def test_what_came_back_to_others_is_not_handed_out_here_again():
+def test_prefetched_messages_that_another_client_acked_are_not_yielded():
     """The connection is gone for five seconds, the prefetched messages went back and were handled."""
 
     async def scenario(cluster):
@@ -363,7 +363,7 @@ def test_a_small_queue_takes_much_while_its_consumers_work():
     run(scenario)
 
 
-def test_what_is_fetched_ahead_is_kept_alive_while_it_waits():
+def test_prefetched_messages_have_their_visibility_extended():
     """With some libraries heartbeats are left to the user, and messages that were fetched ahead expire."""
 
     async def scenario(cluster):

@@ -83,7 +83,7 @@ def test_a_hole_and_a_leader_that_says_nothing_cost_no_more_than_the_time_of_the
     run(scenario)
 
 
-def test_whoever_begins_anew_does_not_publish_again_what_is_in_the_log():
+def test_a_producer_refused_for_a_sequence_gap_publishes_no_duplicates():
     """A leader that is none any more refuses for a gap what another one has applied."""
 
     async def scenario(cluster):
@@ -139,7 +139,7 @@ def test_named_producers_go_on_and_fence():
 
 
 @pytest.mark.parametrize("end", ["fenced", "deleted"])
-def test_who_submits_hears_at_once_that_nothing_can_be_published_any_more(end):
+def test_submit_fails_at_once_after_fencing_or_queue_deletion(end):
     async def scenario(cluster):
         cluster.create_queue("orders")
         async with cluster.client() as client, cluster.client() as other:

@@ -37,7 +37,7 @@ def test_a_full_queue_is_told_in_the_end():
     run(scenario)
 
 
-def test_what_keeps_a_message_is_told_and_not_what_kept_another_one():
+def test_each_send_fails_with_its_own_cause_and_not_an_earlier_one():
     async def scenario(cluster):
         cluster.create_queue("orders", max_messages=1)
         async with cluster.client(timeout=1.0) as client:

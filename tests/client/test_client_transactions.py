@@ -106,7 +106,7 @@ def test_an_exception_whose_text_is_not_unicode_is_kept_all_the_same():
     run(scenario)
 
 
-def test_what_was_not_acknowledged_goes_back_uncounted():
+def test_a_transaction_requeues_unacked_messages_without_counting_a_delivery():
     async def scenario(cluster):
         async with prepare(cluster) as client:
             await client.send_many("in", [b"a", b"b", b"c"])

@@ -28,7 +28,7 @@ def ranges(in_hand):
     return [(item.start, item.stop) for item in in_hand.ranges().get("orders", ())]
 
 
-def test_what_arrives_is_in_hand_until_it_is_settled():
+def test_received_messages_count_as_unacked_until_settled():
     in_hand, run = UnackedMessages(), source(5, 8)
     arrived = messages(run, 5, 6, 7)
     in_hand.add(arrived)
@@ -40,7 +40,7 @@ def test_what_arrives_is_in_hand_until_it_is_settled():
     assert (in_hand.count, ranges(in_hand)) == (0, [])
 
 
-def test_what_could_not_be_opened_is_in_nobodys_hands():
+def test_messages_that_could_not_be_opened_do_not_count_as_unacked():
     """It would be extended, and what the nodes answer would lower the count of others."""
     in_hand, run = UnackedMessages(), source(5, 9)
     in_hand.add([*messages(run, 5, 8), *messages(source(20, 21), 20)])

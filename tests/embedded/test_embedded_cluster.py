@@ -137,7 +137,7 @@ def test_a_cluster_comes_back_with_its_data(tmp_path):
     asyncio.run(main())
 
 
-def test_what_is_missing_is_named(tmp_path):
+def test_ready_names_the_node_and_group_without_a_quorum(tmp_path):
     async def main():
         async with Cluster(3, data=tmp_path) as cluster:
             for name in ("n1", "n2"):

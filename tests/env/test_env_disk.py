@@ -455,7 +455,7 @@ def test_a_file_that_cannot_be_moved_aside_is_removed_at_once(disk, tmp_path, mo
     assert list((tmp_path / "data").iterdir()) == []
 
 
-def test_who_still_has_a_discarded_file_finds_it_whole(disk, tmp_path):
+def test_a_discarded_file_stays_whole_for_open_handles_and_hard_links(disk, tmp_path):
     async def main():
         file = disk.open("read", create=True)
         file.write(0, [bytes(MIB), b"end"])

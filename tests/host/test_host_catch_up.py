@@ -61,7 +61,7 @@ def test_a_node_with_little_to_do_gives_the_floor(clock, budget):
     assert got == pytest.approx(CATCH_UP_FLOOR_BYTES_PER_SECOND, rel=0.1)
 
 
-def test_who_catches_up_is_quicker_than_the_log_grows(clock, budget):
+def test_the_catch_up_rate_exceeds_the_growth_of_the_log(clock, budget):
     rate = 3 * CATCH_UP_FLOOR_BYTES_PER_SECOND
     spend(clock, [], micros=2 * WINDOW_MICROS, busy=(budget, rate))
     (got,) = spend(clock, [CatchUpShare(budget)], micros=SECOND, busy=(budget, rate))
@@ -96,7 +96,7 @@ def test_all_that_wait_are_served_in_turn(clock, budget):
     assert max(got) - min(got) <= 2 * CATCH_UP_BURST_BYTES
 
 
-def test_who_does_not_ask_again_holds_nobody_up(clock, budget):
+def test_a_waiter_that_stops_polling_blocks_others_only_until_its_timeout(clock, budget):
     budget.applied(1)
     lost, other = CatchUpShare(budget), CatchUpShare(budget)
     lost.spent(2 * CATCH_UP_BURST_BYTES)

@@ -17,7 +17,7 @@ def step(present, caught_up=(), *, joining=JOINING, leaving=LEAVING):
     return next_step(present, list(caught_up), joining=joining, leaving=leaving)
 
 
-def test_who_joins_is_a_learner_first():
+def test_a_new_replica_joins_as_a_learner():
     assert step(Membership((1, 2, 3))) == Membership((1, 2, 3), (9,))
 
 

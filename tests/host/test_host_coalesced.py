@@ -73,7 +73,7 @@ def test_a_company_enters_first_and_each_member_hears_its_reply(proposals, answe
     assert answers == {b"x": ("to x", place), b"y": ("to y", place), b"a": ("to a", place)}
 
 
-def test_who_does_not_simply_enter_is_judged_alone_for_the_same_entry(
+def test_a_publish_that_cannot_coalesce_is_admitted_separately_into_the_same_entry(
     proposals, answers, add_coalesced
 ):
     add_coalesced(b"x", b"alone", b"y")
@@ -115,7 +115,7 @@ def test_whose_time_is_over_hears_and_enters_no_log(proposals, answers, add_coal
     assert take(proposals, 7) == []
 
 
-def test_company_never_keeps_out_who_comes_alone(proposals, answers, add_coalesced):
+def test_coalesced_publishes_do_not_starve_other_proposals(proposals, answers, add_coalesced):
     """What needs an entry of its own, or nothing in flight, would wait for as long as others come together."""
     add(proposals, answers, b"large", body=bytes(TARGET_ENTRY_BYTES))
     add_coalesced(b"x")

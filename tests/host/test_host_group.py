@@ -37,7 +37,7 @@ def test_a_group_elects_commits_and_applies_everywhere(world):
     assert all(world.nodes[name].events == [("follows", 1)] for name in followers)
 
 
-def test_who_hears_early_may_lose_what_is_acknowledged_and_who_waits_does_not(world):
+def test_a_dead_leader_may_lose_early_acks_but_never_acks_them_as_applied(world):
     """The leader is cut off, takes commands, and dies with them."""
     leader = world.led()
     world.isolate(leader)

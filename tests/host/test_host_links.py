@@ -92,7 +92,7 @@ def visit(world, name, **changes):
         ({"versions": (7, 8)}, UnsupportedVersion, "7, 8"),
     ],
 )
-def test_who_does_not_belong_is_told_and_gets_no_link(world, changes, kind, words):
+def test_a_foreign_peer_gets_an_error_and_no_link(world, changes, kind, words):
     before = world.nodes["n2"].host.links.up()
     stranger = visit(world, "n2", **changes)
     world.until(lambda: stranger.lost)
@@ -246,7 +246,7 @@ def test_frames_cut_anywhere_still_greet():
             assert world.led() in NAMES
 
 
-def test_what_comes_in_one_read_with_the_greeting_may_have_its_full_size(world):
+def test_a_frame_read_together_with_the_peer_hello_may_have_full_size(world):
     """A follower under load is sent entries at once: they must not be judged like a stranger's."""
     stranger = visit(world, "n2", silent=True)
     identity = world.nodes["n2"].host.identity

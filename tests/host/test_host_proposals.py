@@ -88,7 +88,7 @@ def test_another_leaders_entry_in_its_place_refuses_original_and_duplicate(propo
         assert place is None
 
 
-def test_what_cannot_be_judged_yet_blocks_what_is_behind_it(proposals, answers):
+def test_a_deferred_proposal_blocks_the_proposals_behind_it(proposals, answers):
     add(proposals, answers, b"a", b"later 7", b"b")
     batch = take(proposals, 7, applied=6)
     assert [command.header for command in batch] == [b"a stamped"]
@@ -113,7 +113,7 @@ def test_at_the_end_of_leadership_everybody_hears_the_truth(proposals, answers):
     assert not proposals.is_pending
 
 
-def test_when_judging_fails_who_was_taken_before_hears_too(proposals, answers):
+def test_an_error_in_admission_also_fails_the_proposals_taken_before_it(proposals, answers):
     add(proposals, answers, b"a", b"bug", b"behind it")
     with pytest.raises(RuntimeError):
         take(proposals, 7)
@@ -126,7 +126,7 @@ def test_when_judging_fails_who_was_taken_before_hears_too(proposals, answers):
     }
 
 
-def test_who_proposes_again_while_hearing_of_the_end_is_kept_for_later(proposals, answers):
+def test_a_proposal_added_from_a_failure_callback_stays_pending(proposals, answers):
     def again(reply, place):
         add(proposals, answers, b"again")
 
@@ -180,7 +180,7 @@ def test_whose_proposer_hears_early_is_not_waited_for(proposals, answers):
     assert proposals.is_due(now=NOW, unsynced_bytes=0, applied=0)
 
 
-def test_what_is_late_is_refused_and_what_is_in_the_log_is_not(proposals, answers):
+def test_late_proposals_are_refused_unless_already_in_the_log(proposals, answers):
     proposals.add(Proposal(b"in the log", b"", answers.to(b"in the log"), NOW + 10), NOW)
     take(proposals, 7)
     proposed(proposals, 7)
@@ -301,7 +301,7 @@ def test_a_commit_that_comes_first_is_told(proposals, answers):
     proposals.early.synced(7, 3)
 
 
-def test_who_was_promised_a_sync_hears_that_leadership_ended(proposals, answers):
+def test_a_proposal_awaiting_its_sync_fails_as_unknown_when_leadership_ends(proposals, answers):
     early(proposals, answers)
     fail(proposals)
     assert answers[b"synced"][0].outcome == "unknown"

@@ -189,7 +189,7 @@ def test_a_flow_that_no_worker_may_send_waits_and_names_the_missing_grant(site):
 
 
 @pytest.mark.parametrize("permission", ["send", "receive"])
-def test_whoever_has_a_job_needs_only_manage_to_run_it_now(site, permission):
+def test_run_now_on_a_known_job_needs_only_the_manage_grant(site, permission):
     def declare(app):
         options = {"on_failure": app.double, "expires": "20m", "backoff": "1h"}
         return app.jobs.task(name="invert", **options)(lambda number: 1 / number)

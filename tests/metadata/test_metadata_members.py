@@ -105,7 +105,7 @@ def test_group_0_is_changed_without_a_report(machine):
     assert [each.replica for each in work.leaving] == [3]
 
 
-def test_who_shall_stay_cannot_leave(machine):
+def test_a_replica_that_is_not_marked_as_leaving_cannot_leave(machine):
     replace(machine)
     assert isinstance(leave(machine, 6, 4), InvalidArgument)
     assert isinstance(leave(machine, 8), InvalidArgument)

@@ -113,7 +113,7 @@ def test_of_two_recoveries_of_one_group_the_first_holds(machine):
         ({"replica": 9}, InvalidArgument, "belongs to another group"),
     ],
 )
-def test_what_is_refused_changes_nothing(machine, changes, error, says):
+def test_a_refused_recovery_leaves_the_metadata_unchanged(machine, changes, error, says):
     version = machine.version
     reply = recover(machine, **changes)
     assert isinstance(reply, error)

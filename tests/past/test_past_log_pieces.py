@@ -107,7 +107,7 @@ def test_a_life_goes_on_under_another_leader(world):
         assert (then.index, then.log_time) == (event.index, event.log_time)
 
 
-def test_what_was_let_go_of_is_said_to_be_gone(world):
+def test_a_query_of_truncated_history_is_out_of_range(world):
     wire = world.connect()
     queue = wire.create("jobs", audit_retention=0)
     session = wire.open_session(1)

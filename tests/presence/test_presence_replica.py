@@ -91,7 +91,7 @@ def test_what_a_stopped_node_said_grows_old_and_is_forgotten(world, stopped):
     assert world.shown(left[1], left[0]) == load(50)
 
 
-def test_who_is_cut_off_sees_everything_grow_old(world):
+def test_an_isolated_replica_sees_the_rows_of_other_nodes_age(world):
     world.down.update(("n1", "n2"))
     world.run(20)
     row = world.boards["n3"].row("n1")
@@ -100,7 +100,7 @@ def test_who_is_cut_off_sees_everything_grow_old(world):
     assert world.restarts == []
 
 
-def test_who_comes_back_empty_gets_all_of_it(world):
+def test_a_replica_that_restarts_empty_gets_the_whole_table(world):
     """Also when the log was cut off long ago: then the table comes in its place."""
     for number in range(LOG_ENTRIES):
         world.boards["n1"].set_facts(load(number))

@@ -46,7 +46,7 @@ def test_takers_are_served_in_their_order_and_one_that_gets_nothing_has_no_deliv
     assert again[0].deliveries[0].ranges == (Range(3, 4, 1),)
 
 
-def test_what_was_handed_out_before_comes_before_new_lower_offsets_first():
+def test_redeliveries_come_before_new_messages_in_offset_order():
     world = CheckedQueue()
     world.publish(10)
     client = Client(world)
@@ -133,7 +133,7 @@ def test_a_backlog_costs_the_same_whatever_its_length():
     assert len(subscription.finished) == 0
 
 
-def test_what_is_settled_is_forgotten():
+def test_the_sizes_of_settled_messages_are_forgotten():
     world = CheckedQueue()
     client = Client(world)
     for _ in range(100):

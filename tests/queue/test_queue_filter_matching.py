@@ -52,7 +52,7 @@ def test_an_invalid_filter_is_refused(wanted):
         (None, [None], ["", False]),
     ],
 )
-def test_what_a_value_matches(value, matching, others):
+def test_a_filter_value_matches_only_the_expected_header_values(value, matching, others):
     matcher = Matcher([encode_filter({"h": value})])
     assert all(matcher.match({"h": each}) for each in matching)
     assert not any(matcher.match({"h": each}) for each in others)

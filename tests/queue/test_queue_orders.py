@@ -135,7 +135,7 @@ def free_by_forgetting(world, client, delivery):
         (free_by_forgetting, 9),
     ],
 )
-def test_who_waits_for_a_key_is_told_that_it_is_free(free, wait):
+def test_the_next_message_of_a_freed_key_is_announced_as_available(free, wait):
     """Whatever ends what stood before it, a message that can be taken is announced."""
     world = CheckedQueue(ordering="key", retain="log")
     client = Client(world)
@@ -178,7 +178,7 @@ def test_a_dead_letter_that_lives_again_before_its_time_waits_for_it(ordering):
     assert world.stats()[2:7] == (0, 1, 0, 0, 1)
 
 
-def test_what_goes_back_along_with_a_message_is_not_stale_in_the_same_command():
+def test_nacking_several_messages_of_one_key_in_one_command_is_not_stale():
     """Who nacks a whole list of messages has done nothing wrong."""
     world = CheckedQueue(ordering="key", delivery_limit=5)
     world.publish(4, keys=[b"a", b"b", b"a", b"b"])

@@ -142,7 +142,7 @@ def test_within_a_key_its_order_wins():
 
 
 @means("order by key", "delays: of a send, a nack, `backoff`")
-def test_what_waits_makes_its_key_wait():
+def test_a_delayed_message_blocks_later_messages_of_its_key():
     world = CheckedQueue(ordering="key", backoff=1)
     client = Client(world)
     world.publish(4, keys=[b"a", b"a", b"b", b"c"], due=[later(world, 9), 0, 0, 0])
@@ -175,7 +175,7 @@ def test_a_key_goes_on_without_its_dead_letters():
 
 
 @means("order by time", "redelivery")
-def test_what_comes_back_keeps_its_time():
+def test_a_nacked_message_keeps_its_place_in_timestamp_order():
     world = CheckedQueue(ordering="timestamp", reorder_window=1)
     client = Client(world)
     world.publish(4, times=[world.now + time for time in (2, 1, 4, 3)])
@@ -199,7 +199,7 @@ def test_a_life_begins_with_the_sending():
 
 
 @means("time to live", "in flight")
-def test_who_has_an_old_message_may_settle_it():
+def test_a_delivered_message_can_be_acked_after_its_ttl():
     world = CheckedQueue(message_ttl=3)
     client = Client(world)
     world.publish(2)
@@ -228,7 +228,7 @@ def test_a_second_life_ends_only_if_the_first_had_not():
 
 
 @means("a delay", "`max_messages`, `max_bytes`")
-def test_what_waits_takes_room():
+def test_a_delayed_message_counts_toward_max_messages():
     world = CheckedQueue(max_messages=1)
     world.publish(1, due=[later(world, 9)])
     assert isinstance(world.publish(1), QueueFull)
@@ -271,7 +271,7 @@ def test_an_id_is_known_whatever_became_of_its_message():
 
 
 @means("priorities", "redelivery")
-def test_what_comes_back_is_as_urgent_as_before():
+def test_a_nacked_message_keeps_its_priority():
     world = CheckedQueue(priorities=2)
     client = Client(world)
     world.publish(3, priorities=[0, 1, 0])
@@ -357,7 +357,7 @@ def test_a_repetition_needs_room_and_takes_none():
 
 
 @means("log retention", "in flight, dead letters")
-def test_what_is_held_may_be_settled_and_what_is_dead_stays():
+def test_expiring_offsets_spares_dead_letters_and_lets_deliveries_be_acked():
     world = CheckedQueue(retain="log")
     client = Client(world)
     world.publish(4)
@@ -440,7 +440,7 @@ def test_a_transaction_takes_no_ids():
 
 
 @means("`dead_letter_queue`", "redrive, purge")
-def test_what_is_on_its_way_is_left_alone():
+def test_redrive_and_purge_skip_dead_letters_that_are_being_forwarded():
     world = CheckedQueue()
     client = Client(world)
     world.publish(2)

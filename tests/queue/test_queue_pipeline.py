@@ -183,7 +183,7 @@ class Pipeline:
 
 @pytest.mark.campaign("first")
 @pytest.mark.parametrize("first", range(0, 200, 5))
-def test_what_was_admitted_is_applied(first):
+def test_every_admitted_command_is_applied(first):
     for seed in range(first, first + 5):
         pipeline = Pipeline(seed)
         for _ in range(STEPS):

@@ -208,7 +208,7 @@ def test_an_opened_producer_goes_on_where_it_was_and_fences_its_older_self():
     assert isinstance(world.publish(1, producer=5, epoch=9, sequence=4), SessionExpired)
 
 
-def test_who_opens_a_producer_without_knowing_its_epoch_is_told_it_and_fences_nobody():
+def test_opening_a_producer_with_a_wrong_epoch_returns_the_epoch_without_fencing():
     world = CheckedQueue()
     world.apply(opening(5, opener=1))
     world.publish(3, producer=5, epoch=1)

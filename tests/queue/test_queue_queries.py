@@ -26,7 +26,7 @@ def test_the_lowest_ready_message_is_named():
     assert status(world).first_ready == 2
 
 
-def test_who_holds_most_comes_first_with_the_first_deadline():
+def test_status_lists_holders_by_message_count_with_their_earliest_deadlines():
     world = CheckedQueue()
     world.publish(9)
     few, many = Client(world), Client(world)
@@ -43,7 +43,7 @@ def test_who_holds_most_comes_first_with_the_first_deadline():
     )
 
 
-def test_what_is_delayed_says_when_it_is_due():
+def test_status_gives_the_next_due_time_of_delayed_messages():
     world = CheckedQueue()
     world.publish(3)
     client = Client(world)

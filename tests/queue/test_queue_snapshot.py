@@ -49,7 +49,7 @@ def test_every_prefix_restored_goes_on_alike(seed):
 
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(3))
-def test_what_is_drawn_is_the_state_as_it_was_whatever_comes_after(seed, monkeypatch):
+def test_an_incremental_snapshot_is_unaffected_by_later_commands(seed, monkeypatch):
     """One transaction over two partitions must be whole in a snapshot, or not in it at all."""
     monkeypatch.setattr(incremental_snapshot, "_SLICE_ITEMS", 2)
     run = RandomRun(seed)

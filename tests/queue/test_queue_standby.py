@@ -150,7 +150,7 @@ def test_a_new_run_does_not_need_what_an_uncommitted_state_had_settled():
         assert [group.machine.first_needed(STANDBY, 0, start, 9) for start in (0, 1)] == [0, 4]
 
 
-def test_what_was_imported_before_passing_is_needed_only_once_a_state_says_so():
+def test_imported_offsets_are_needed_only_after_a_saved_state_lists_them():
     group, primary = Group(STANDBY), Group(PRIMARY).machine
     group.follow(1, 0)
     transit = group.machine.transit(STANDBY, 0)

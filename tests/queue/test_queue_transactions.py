@@ -76,7 +76,7 @@ def test_what_is_named_twice_is_stale_the_second_time(client, delivery):
     assert reply.failed == ((QUEUE, 0, delivery.delivery, 4, 5),)
 
 
-def test_whoever_has_the_receipt_may_commit(world, delivery):
+def test_another_session_with_the_receipt_may_commit(world, delivery):
     assert isinstance(Client(world).commit(delivery), Committed)
 
 
@@ -324,7 +324,7 @@ class Late:
 
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(8))
-def test_what_was_admitted_is_applied_whole_whatever_is_in_flight(seed):
+def test_an_admitted_transaction_is_applied_whole_despite_pending_entries(seed):
     """Goal: the admission foresees what apply will see. Method: the log is applied late, by chance.
 
     Apply asserts that nothing of a transaction is stale, and that every publish has its offset.

@@ -53,7 +53,7 @@ def tell(cluster, replica, purse, pieces):
     cluster.pump(cluster[replica])
 
 
-def test_who_is_far_behind_gets_small_pieces_and_only_what_is_allowed():
+def test_a_lagging_follower_gets_small_chunks_within_the_catch_up_budget():
     cluster, purse = far_behind()
     assert purse.refusals
     behind = cluster.core(3).last_index
@@ -144,7 +144,7 @@ def test_a_learner_whose_machine_waits_does_not_become_a_voter():
     assert refusal(cluster, (1, 2, 3, 4)) is RefusalReason.NOT_CAUGHT_UP
 
 
-def test_what_a_new_leader_was_not_told_it_does_not_assume():
+def test_a_new_leader_does_not_assume_that_a_learner_is_undamaged():
     cluster = led(3, learners=(4,))
     cluster.core(4).log.note_damage(Index(1))
     cluster.drop = lambda m: m.sender == 4

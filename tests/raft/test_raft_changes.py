@@ -69,7 +69,7 @@ def test_joint_configuration_forgets_nobody_until_it_is_left():
         (Membership(()), 7, False),
     ],
 )
-def test_who_is_removed(membership, replica, gone):
+def test_has_removed_recognizes_removed_replicas(membership, replica, gone):
     assert membership.has_removed(replica) is gone
     assert decode(encode(membership)) == membership
 

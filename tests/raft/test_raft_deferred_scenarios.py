@@ -212,7 +212,7 @@ def test_nobody_rests_when_a_link_breaks():
     assert max(one_by_one(cluster, 20)) <= 1_000
 
 
-def test_what_was_lost_on_the_way_to_one_that_rests_is_sent_again_at_once():
+def test_a_lost_append_to_a_deferred_follower_is_resent_at_once():
     cluster, spare = resting()
     (late,) = spare
     core = cluster.core(1)
@@ -242,7 +242,7 @@ def test_a_heartbeat_that_is_almost_due_follows_the_commit(ahead, is_early):
     assert core.heartbeat_at == due + HEARTBEAT_MICROS
 
 
-def test_who_granted_a_pre_vote_leaves_time_to_win():
+def test_granting_a_pre_vote_postpones_the_voters_own_campaign():
     cluster, _ = resting()
     voter = cluster.core(2)
     cluster.crash(1)
@@ -257,7 +257,7 @@ def test_who_granted_a_pre_vote_leaves_time_to_win():
 
 
 @pytest.mark.parametrize("is_told", [True, False], ids=["link lost", "silence"])
-def test_who_has_more_asks_when_one_that_rested_asks_first(is_told):
+def test_the_up_to_date_follower_is_elected_when_a_deferred_one_campaigns_first(is_told):
     cluster, _ = resting()
     one_by_one(cluster, 3)
     (late,), (needed,) = spares(cluster), {2, 3} - spares(cluster)

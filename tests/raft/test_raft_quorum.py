@@ -63,7 +63,7 @@ def test_bytes_of_a_membership(voters, learners, outgoing, retired):
         decode(encode(membership)[:-1])
 
 
-def test_bytes_of_who_knows_nobody():
+def test_an_empty_membership_round_trips_and_has_no_quorum():
     """Without voters there are no members either, and no quorum of them."""
     blank = Membership(())
     assert decode(encode(blank)) == blank

@@ -70,13 +70,13 @@ def test_acknowledgement_of_an_older_term_does_not_count():
 
 
 @planted("older_replies_counted")
-def test_whoever_counts_them_commits_what_it_holds_alone():
+def test_the_planted_bug_of_counting_older_replies_commits_without_a_quorum():
     cluster, index = replies_crawl()
     assert cluster.core(1).commit_index == index
 
 
 @planted("truncates_what_agrees")
-def test_whoever_truncates_what_agrees_loses_what_was_acknowledged():
+def test_the_planted_bug_of_truncating_matching_entries_loses_acknowledged_ones():
     """A late append of the same term ends before what was acknowledged since."""
     cluster = led()
     late = []

@@ -124,7 +124,7 @@ def test_a_leader_takes_proposals_until_its_successor_has_what_was_committed():
     assert b"meanwhile" in cluster[3].bodies
 
 
-def test_who_is_handed_over_to_is_expected_to_lead():
+def test_the_transferee_is_the_expected_leader_until_the_next_election():
     cluster = led()
     core = cluster.core(1)
     assert core.transfer_leadership(ReplicaId(3))

@@ -287,7 +287,7 @@ def test_gateway_and_dashboard(planted):
     asyncio.run(main())
 
 
-def test_what_kombu_and_celery_report(planted):
+def test_kombu_and_celery_reports_show_no_secret(planted):
     celery.signals.worker_init.send(None)
     url, token = planted.node.url, planted.token
     logins = [{"token": token}, {"user": "admin", "password": PASSWORD}]

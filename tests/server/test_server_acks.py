@@ -75,7 +75,7 @@ def test_it_is_there_like_any_other_if_nothing_is_lost(world, acks):
     assert world.group(leader, 1).log.chain(published.index) == published.chain
 
 
-def test_who_meets_the_mark_of_an_idle_log_waits_for_no_more_than_its_sync(world):
+def test_a_publish_during_an_idle_logs_sync_waits_only_for_that_sync(world):
     leader = world.leader(1)
     client = world.connect(leader)
     queue = client.create("q")
@@ -103,7 +103,7 @@ def test_a_leaders_own_sync_is_waited_for(world):
 
 
 @pytest.mark.parametrize("acks", range(4))
-def test_what_is_refused_is_refused_whatever_is_waited_for(world, acks):
+def test_a_full_queue_refuses_a_publish_at_every_acks_level(world, acks):
     client = world.connect("n1")
     queue = client.create("q", max_messages=2)
     with pytest.raises(QueueFull):
@@ -165,7 +165,7 @@ def test_what_was_lost_is_no_reason_for_its_producer_to_stop(world):
     ]
 
 
-def test_who_cannot_be_answered_keeps_no_answer_from_the_others():
+def test_a_failed_write_to_one_client_does_not_block_responses_to_others():
     """Answers of one pass leave together: here the first of three cannot be written."""
     with ServerCluster(groups=1) as world:
         leader = world.leader(1)

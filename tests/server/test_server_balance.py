@@ -62,7 +62,7 @@ def lopsided(world):
     return queue
 
 
-def test_who_leads_everything_gives_one_group_at_a_time(world):
+def test_a_node_that_leads_all_groups_transfers_one_at_a_time(world):
     lopsided(world)
     world.run(CALM / 2)
     seen = [led(world)]
@@ -123,7 +123,7 @@ def stalled(world, name):
 
 
 @pytest.mark.parametrize("spoil", [full, stalled])
-def test_who_has_a_bad_disk_gets_nothing(world, spoil):
+def test_a_node_with_a_bad_disk_gets_no_leadership(world, spoil):
     queue = lopsided(world)
     spoil(world, "n2")
     client = world.connect("n1")
@@ -135,7 +135,7 @@ def test_who_has_a_bad_disk_gets_nothing(world, spoil):
     assert led(world) == {"n1": 3, "n2": 0, "n3": 3}
 
 
-def test_who_does_not_reach_all_nodes_gets_nothing(world):
+def test_a_node_that_cannot_reach_all_peers_gets_no_leadership(world):
     """The third replica would get no more of what another leader took, and its clients no answers."""
     lopsided(world)
     world.fabric.partition(["n2"], ["n3"])
@@ -168,7 +168,7 @@ def test_nothing_moves_while_links_break(world):
         assert led(world) == {"n1": 6, "n2": 0, "n3": 0}
 
 
-def test_who_lost_a_leadership_takes_none_for_a_while(world):
+def test_a_node_that_lost_a_leadership_gets_none_for_a_while(world):
     world.connect("n1").create("q", partitions=6)
     world.run(1)
     hand_all(world, "n1")

@@ -57,7 +57,7 @@ def test_later_is_never_early_and_hardly_late(run, world):
     run(scenario)
 
 
-def test_what_waits_survives_its_leader_and_can_be_cancelled(run, world):
+def test_delayed_messages_survive_a_failover_and_can_be_cancelled(run, world):
     async def scenario(client):
         await client.create_queue("reminders", partitions=2)
         receipts = await client.send_many("reminders", [b"%d" % n for n in range(6)], delay=20.0)
@@ -91,7 +91,7 @@ def test_a_delay_may_be_longer_than_the_visibility_timeout(run):
     run(scenario)
 
 
-def test_what_waits_holds_up_nobody_and_comes_once_whoever_leads(run, world):
+def test_delayed_messages_arrive_once_and_on_time_across_a_failover(run, world):
     """With some brokers delayed messages come late, come twice, or hold up the others."""
 
     async def scenario(client):
@@ -121,7 +121,7 @@ def test_what_waits_holds_up_nobody_and_comes_once_whoever_leads(run, world):
     world.start(*killed)
 
 
-def test_what_is_too_old_expires(run):
+def test_messages_expire_after_their_ttl(run):
     async def scenario(client):
         await client.create_queue("news", message_ttl=5.0)
         await client.create_queue("ticks", on_expiry="discard")
@@ -142,7 +142,7 @@ def test_what_is_too_old_expires(run):
     run(scenario)
 
 
-def test_what_is_urgent_comes_first_and_the_rest_comes_too(run):
+def test_high_priority_comes_first_without_starving_low_priority(run):
     async def scenario(client):
         await client.create_queue("urgent", priorities=3)
         await client.send_many("urgent", [b"low"] * 40, priority=0)
@@ -154,7 +154,7 @@ def test_what_is_urgent_comes_first_and_the_rest_comes_too(run):
     run(scenario)
 
 
-def test_what_is_handed_out_in_another_order_may_lie_in_several_batches(run):
+def test_a_delivery_in_priority_order_may_span_several_batches(run):
     """The urgent one lies in the second batch, and what comes after it in both."""
 
     async def scenario(client):
@@ -219,7 +219,7 @@ def test_a_key_keeps_its_order_also_through_failures(run):
     run(scenario)
 
 
-def test_who_waits_for_a_key_gets_its_next_message_at_once(run):
+def test_a_waiting_receive_gets_the_next_message_of_a_key_right_after_the_ack(run):
     async def scenario(client):
         await client.create_queue("turns", ordering="key")
         await client.send_many("turns", [b"1", b"2"], keys=b"k")

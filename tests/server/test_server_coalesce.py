@@ -62,7 +62,7 @@ def known_producers(client, queue, count=PUBLISHERS, **options):
         client.publish(queue, [b"first"], producer=producer, **options)
 
 
-def test_those_who_come_together_enter_together_and_get_their_own_answers(world, companies):
+def test_concurrent_publishes_are_coalesced_and_get_their_own_responses(world, companies):
     queue = world.connect("n1").create("q", partitions=1)
     clients = [world.connect(world.leader(1)) for _ in range(PUBLISHERS)]
     known_producers(clients[0], queue)
@@ -150,7 +150,7 @@ def test_a_producers_batches_keep_their_order_whatever_their_way(world, companie
     assert companies
 
 
-def test_who_has_left_is_not_waited_for_and_what_it_sent_is_kept(world, companies):
+def test_a_disconnected_publishers_batch_is_kept_and_delays_no_other(world, companies):
     leader = world.leader(1)
     queue = world.connect(leader).create("q", partitions=1)
     staying, leaving = world.connect(leader), world.connect(leader)
@@ -185,7 +185,7 @@ def test_a_lost_leadership_is_told_to_all_members(world, companies):
     }
 
 
-def test_who_cannot_be_written_to_keeps_no_answer_from_the_others(world, companies):
+def test_a_failed_write_to_one_publisher_does_not_block_coalesced_responses(world, companies):
     leader = world.leader(1)
     clients = [world.connect(leader) for _ in range(3)]
     queue = clients[0].create("q", partitions=1)
@@ -234,7 +234,7 @@ def test_a_publish_that_must_wait_is_not_kept_waiting_by_company(world):
     world.until(lambda: all(task.done() for task in tasks))
 
 
-def test_who_is_late_is_told_so_and_nobody_else(world, monkeypatch):
+def test_only_the_publish_past_its_deadline_times_out(world, monkeypatch):
     leader = world.leader(1)
     client = world.connect(leader)
     queue = client.create("q", partitions=1)

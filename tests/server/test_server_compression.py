@@ -90,7 +90,7 @@ def test_the_option_may_change_and_old_messages_stay_readable(world, run):
     run(receives)
 
 
-def test_who_lacks_the_library_is_told_and_costs_no_message_a_delivery(run, monkeypatch):
+def test_a_missing_codec_raises_not_installed_without_counting_a_delivery(run, monkeypatch):
     async def scenario(client):
         await client.create_queue("lacking", compression="zstd", delivery_limit=1)
         await client.send_many("lacking", BODIES)
@@ -135,7 +135,7 @@ def test_nodes_need_no_library(world, monkeypatch):
     assert [letter["position"] for letter in letters] == [0, 1]
 
 
-def test_what_nobody_can_unpack_is_a_dead_letter_and_stops_nobody(run, monkeypatch):
+def test_an_undecodable_batch_is_dead_lettered_without_blocking_the_queue(run, monkeypatch):
     """No node looks into a batch: a sender may store anything there."""
 
     async def scenario(client):
@@ -158,7 +158,7 @@ def test_what_nobody_can_unpack_is_a_dead_letter_and_stops_nobody(run, monkeypat
     run(scenario)
 
 
-def test_what_does_not_fit_an_answer_comes_in_the_next(run, monkeypatch):
+def test_batches_that_do_not_fit_a_response_come_in_the_next(run, monkeypatch):
     """Of many compressed batches one message each is left: no node can cut them out.
 
     Method: an answer has room for two of the batches, and everything is asked for at once.

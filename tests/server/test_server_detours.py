@@ -121,7 +121,7 @@ def test_in_a_larger_cluster_clients_learn_every_leader_from_any_node(passed_on)
         world.carry_out(scenario)
 
 
-def test_who_cannot_reach_the_leader_is_not_held_up_by_trying(world, passed_on):
+def test_a_client_that_cannot_reach_the_leader_is_rarely_delayed_by_trying(world, passed_on):
     world.connect("n1").create("q")
     group = next(number for number in world.nodes["n1"].host.groups if number != METADATA_GROUP)
     old = world.leader(group)
@@ -150,7 +150,7 @@ def test_who_cannot_reach_the_leader_is_not_held_up_by_trying(world, passed_on):
     world.carry_out(scenario)
 
 
-def test_only_who_asked_for_it_hears_of_detours(world):
+def test_only_clients_that_opt_in_see_the_forwarded_flag(world):
     client = world.connect("n1")
     queue = client.create("q")
     group = next(number for number in world.nodes["n1"].host.groups if number != METADATA_GROUP)

@@ -77,7 +77,7 @@ def test_names_of_deleted_queues_are_not_kept_for_ever(monkeypatch):
 
 
 @pytest.mark.parametrize("timers_early_by", [0, 0.0002])
-def test_all_who_wait_for_room_hear_that_there_is_none(monkeypatch, timers_early_by):
+def test_all_sends_waiting_on_a_full_queue_fail_with_queue_full(monkeypatch, timers_early_by):
     """The first one's number is a hole then, which is no answer for those behind it."""
     sleep = asyncio.sleep
 

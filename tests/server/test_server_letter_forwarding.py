@@ -188,7 +188,7 @@ def test_a_letter_whose_headers_are_full_or_unreadable_goes_all_the_same(
     assert (last[0], last[2]["kind"]) == (b"good", "new")
 
 
-def test_what_dies_again_goes_on_and_a_circle_is_refused(world, client):
+def test_dead_letter_queues_can_be_chained_but_not_in_a_cycle(world, client):
     last = client.create("third")
     second = client.create("second", dead_letter_queue="third")
     first = client.create("first", dead_letter_queue="second")
@@ -308,7 +308,7 @@ def test_letters_are_here_or_there_when_forwarding_ends():
         assert places >= {0, 2}
 
 
-def test_what_a_deleted_queue_still_held_goes_there_too(world, client):
+def test_deleting_a_queue_forwards_its_messages_to_the_dead_letter_queue(world, client):
     """Ready, delayed, in somebody's hands, or dead already: whoever deletes it by force loses nothing."""
     kept = client.create("kept")
     queue = client.create("given-up", partitions=2, dead_letter_queue="kept")

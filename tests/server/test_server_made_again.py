@@ -17,7 +17,7 @@ async def make_again(client, name, **options):
     client._router._queues[name] = known
 
 
-def test_whoever_receives_finds_the_new_one(world):
+def test_receive_finds_a_recreated_queue(world):
     async def scenario(client):
         await client.create_queue("plain")
         assert await client.receive("plain") == []
@@ -34,7 +34,7 @@ def test_whoever_receives_finds_the_new_one(world):
     world.carry_out(scenario)
 
 
-def test_who_waits_hears_at_once_that_a_queue_is_gone(world):
+def test_a_waiting_receive_fails_promptly_when_its_queue_is_deleted(world):
     async def scenario(client):
         await client.create_queue("waited-for")
         loop = asyncio.get_running_loop()
@@ -58,7 +58,7 @@ def test_letters_do_not_go_where_they_would_be_late(world):
     world.carry_out(scenario)
 
 
-def test_what_is_urgent_comes_first_also_within_one_receive_in_an_order_by_key(world):
+def test_priority_applies_within_one_receive_on_a_queue_ordered_by_key(world):
     async def scenario(client):
         await client.create_queue("urgent-keys", ordering="key", priorities=2)
         for number in range(6):

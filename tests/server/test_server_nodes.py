@@ -292,7 +292,7 @@ def roles(world, queue):
 
 
 @pytest.mark.parametrize("way", ["both ways", "deaf", "mute"])
-def test_whoever_waits_for_a_leader_that_is_cut_off_hears_within_a_second(world, way):
+def test_requests_waiting_on_an_isolated_leader_fail_within_a_second(world, way):
     """It answers what it holds, and its links break, so that others answer what they passed on."""
     queue = begun(world, partitions=1)
     group, leader, front = roles(world, queue)

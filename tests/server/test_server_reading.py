@@ -61,7 +61,7 @@ def test_offsets_by_the_time_of_the_log(world, client):
         client.try_control(do="offsets_at", name="by-time", time=1 << 63)
 
 
-def test_what_a_log_has_forgotten_is_told(world, client):
+def test_an_offset_lookup_before_the_retained_range_is_marked_incomplete(world, client):
     queue = client.create("forgets", partitions=1, retain_seconds=5)
     moments = publish_slowly(world, client, queue, 5)
     [[_, offset, complete]] = offsets_at(client, queue, moments[0])
@@ -125,7 +125,7 @@ def test_reads_through_another_node_are_bounded(world, client):
     assert world.nodes[leader].host.links.link(other).epoch == epoch
 
 
-def test_who_asks_for_much_at_once_does_not_keep_others_waiting(world, client):
+def test_a_burst_of_requests_on_one_connection_does_not_starve_others(world, client):
     client.control(do="list_queues")  # Waits for the first election.
     busy = world.connect("n2")
     request = cbor.encode({"do": "list_queues"})

@@ -66,7 +66,7 @@ def test_one_without_patience_ends_at_once(world):
     assert world.loop.now - begun < 100_000
 
 
-def test_who_waits_longest_is_served_first(world):
+def test_waiting_receives_are_served_in_arrival_order(world):
     waiting = []
     for _ in range(4):
         client, session = consumer(world)
@@ -209,7 +209,7 @@ def attach(client, session, *, last_seen=0):
     return reply["held"]
 
 
-def test_who_attaches_anew_in_time_keeps_what_it_holds(world):
+def test_a_session_that_reattaches_in_time_keeps_its_deliveries(world):
     client, session = consumer(world)
     world.client.publish(world.queue, [b"x"])
     delivered = client.receive(session, world.queue)
@@ -223,7 +223,7 @@ def test_who_attaches_anew_in_time_keeps_what_it_holds(world):
     assert again.settle(session, world.queue, delivered) == ()
 
 
-def test_a_delivery_that_was_lost_on_its_way_is_told_to_who_attaches(world):
+def test_attach_reports_a_delivery_that_was_lost_in_transit(world):
     client, session = consumer(world)
     world.client.publish(world.queue, [b"x"])
     client.receive(session, world.queue)

@@ -98,7 +98,7 @@ ASKED = {
 
 
 @pytest.mark.parametrize("name", ASKED)
-def test_who_can_ask_no_other_node_is_told_why_and_what_to_do(shared_world, name):
+def test_a_client_that_knows_only_a_refused_node_gets_the_cause_and_the_remedy(shared_world, name):
     async def alone():
         url = f"raftq://n3:{CLIENT_PORT}"
         async with AsyncClient(url, outside=shared_world.client_environment, timeout=2) as client:

@@ -322,7 +322,7 @@ def test_two_nodes_are_replaced_at_once_and_the_slower_one_gets_another_id():
         assert len(world.group(leader, 0).raft.membership.voters) == 5
 
 
-def test_what_an_older_copy_of_the_metadata_asks_for_is_not_made(world):
+def test_no_replica_is_created_from_outdated_metadata(world):
     """A restarted node reads its log again from the beginning, and with it what was true then."""
     begun(world)
     node = world.nodes["n1"]

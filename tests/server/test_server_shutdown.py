@@ -58,7 +58,7 @@ def leaderless(world, group, front):
     return replica
 
 
-def test_who_waited_in_vain_is_told_so(world):
+def test_a_request_awaiting_a_leader_ends_with_not_leader_after_the_wait(world):
     queue, group, leader, (front, third) = begun(world)
     client = world.connect(front)
     leaderless(world, group, front)
@@ -88,7 +88,7 @@ def test_a_client_that_leaves_waits_no_longer(world):
     assert waiting._bytes == 0
 
 
-def test_what_waits_is_bounded(world, monkeypatch):
+def test_requests_awaiting_a_leader_are_bounded_in_bytes(world, monkeypatch):
     monkeypatch.setattr(awaiting_leader, "WAITING_BYTES_MAX", 1_000)
     queue, group, _, (front, _) = begun(world)
     client = world.connect(front)
@@ -100,7 +100,7 @@ def test_what_waits_is_bounded(world, monkeypatch):
         client.reply(heard[-1])
 
 
-def test_nobody_waits_where_no_majority_is_seen(world):
+def test_a_node_without_a_majority_refuses_a_publish_at_once(world):
     queue, *_, (front, _) = begun(world)
     client = world.connect(front)
     world.isolate(front)
@@ -134,7 +134,7 @@ def test_a_stopping_node_says_where_to_go_and_closes_when_nothing_is_under_way(w
     world.connect(heir).publish(queue, [b"x"])
 
 
-def test_who_was_refused_by_a_leader_that_hands_over_hears_to_whom(world):
+def test_a_leader_that_shuts_down_names_the_transferee_in_its_refusals(world):
     """What is not proposed any more is for the successor, who is not elected yet."""
     queue, group, leader, others = begun(world)
     client = world.connect(leader)

@@ -63,7 +63,7 @@ def test_a_follower_with_little_room_lets_go_whatever_its_leader_keeps():
         assert log_bytes(world, leader) >= before
 
 
-def test_what_is_settled_is_released_and_the_machine_says_what_became_of_it(world):
+def test_settled_messages_are_compacted_and_the_first_offset_advances(world):
     wire = world.connect()
     queue = wire.create("jobs", audit_retention=0)
     session = wire.open_session(1)

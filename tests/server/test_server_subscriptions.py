@@ -16,7 +16,7 @@ async def consume(client, queue, subscription, seen):
             await message.ack()
 
 
-def test_who_consumes_hears_that_the_subscription_has_ended(world):
+def test_consumers_fail_when_their_subscription_is_deleted(world):
     """It was made again, with all old messages, by the consumer that nobody had told."""
 
     async def scenario(client):
@@ -98,7 +98,7 @@ def test_a_queue_that_is_being_created_can_be_received_from(world):
 
 
 @pytest.mark.parametrize("keeper", NAMES)
-def test_who_has_received_finds_the_queue_that_was_made_anew_in_other_groups(world, keeper):
+def test_receive_finds_a_queue_that_was_recreated_in_other_groups(world, keeper):
     """Whoever leads the metadata."""
     if (leader := world.leader(0)) != keeper:
         world.machines[leader].process.call(world.group(leader, 0).transfer, keeper)

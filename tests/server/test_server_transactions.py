@@ -60,7 +60,7 @@ def begun(client, queues):
     return session, client.receive(session, queues[0])
 
 
-def test_what_is_acknowledged_and_what_is_published_are_one_entry(world, client, queues):
+def test_a_transactions_acks_and_publishes_share_one_entry(world, client, queues):
     session, held = begun(client, queues)
     batches = [encoded(queues[1], b"x", b"y"), encoded(queues[0], b"again")]
     reply = commit(client, session, [acks_of(queues[0], held)], batches)

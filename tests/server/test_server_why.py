@@ -420,7 +420,7 @@ def test_deliveries_that_only_time_out_are_called_failing(world):
     world.carry_out(scenario)
 
 
-def test_describe_queue_says_who_waits_and_what_is_next(world):
+def test_describe_queue_shows_waiting_consumers_holders_and_the_next_expiry(world):
     client, session = consumer(world)
     client.ask_receive(session, world.queue, wait_us=60 * SECOND, notify_only=True)
     world.run(1)

@@ -48,7 +48,7 @@ def test_logs_may_conflict_in_another_term_but_not_in_the_same():
         checker.appended("n3", G, 5, 1, chain("c"))
 
 
-def test_what_is_committed_never_changes():
+def test_committing_different_entries_at_one_index_is_a_violation():
     checker = LogAgreement()
     checker.committed("n1", G, 5, chain("a"))
     checker.committed("n2", G, 5, chain("a"))
@@ -185,7 +185,7 @@ def test_a_truncation_takes_promises_back():
         checker.restored("n1", G, 9, is_intact=True)
 
 
-def test_what_is_committed_is_not_truncated():
+def test_truncating_a_committed_entry_is_a_violation():
     checker = LogAgreement()
     checker.committed("n1", G, 5, chain("a"))
     checker.truncated("n2", G, 5, chain("b"))
@@ -406,14 +406,14 @@ def test_no_success_at_all():
         checker.finish(9_000_000)
 
 
-def test_what_was_refused_is_nowhere(ledger):
+def test_reading_a_message_that_was_refused_is_a_violation(ledger):
     ledger.attempted("orders", "p/9")
     ledger.refused("p/9")
     with pytest.raises(ViolationError, match="was refused as not applied"):
         ledger.read(Position("orders", 0, 50), "p/9")
 
 
-def test_what_is_somewhere_was_not_refused(ledger):
+def test_refusing_a_message_that_was_read_is_a_violation(ledger):
     ledger.attempted("orders", "p/9")
     ledger.read(Position("orders", 0, 50), "p/9")
     with pytest.raises(ViolationError, match="was refused as not applied, and is at"):

@@ -32,6 +32,6 @@ def test_a_message_is_late_that_nobody_sees_to_while_entries_come_and_go():
         looked_at([(DUE + step * STEP, DUE + step * STEP + 5_000) for step in range(5)])
 
 
-def test_who_applies_all_at_once_had_no_chance_to_see_to_it():
+def test_entries_applied_together_after_a_stall_are_not_reported_as_late():
     """Log time runs fast, since most clocks do, and the entries of a stalled group are applied together."""
     looked_at([(DUE + step * STEP, DUE - 1_000_000) for step in range(5)])

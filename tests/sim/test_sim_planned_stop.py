@@ -88,7 +88,7 @@ async def hand_overs_go_wrong(driver):
 
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(1, 5))
-def test_what_goes_wrong_in_a_planned_stop_loses_nothing(seed):
+def test_faults_during_a_planned_stop_lose_no_message(seed):
     result = run_plan(
         seed, SimPlan(nodes=3, seconds=8, operations=600, scenario=hand_overs_go_wrong)
     )

@@ -34,7 +34,7 @@ LOST = NEVER_COMPLETED
         [Created(0, LOST, None), Created(5, 6, 7), Deleted(8, 9), Deleted(10, 11, found=False)],
     ],
 )
-def test_what_can_be(calls):
+def test_linearizable_histories_are_accepted(calls):
     assert is_linearizable(calls)
 
 
@@ -50,7 +50,7 @@ def test_what_can_be(calls):
         [Created(0, 1, 6), Deleted(2, 3), Created(4, 5, 5)],
     ],
 )
-def test_what_cannot_be(calls):
+def test_non_linearizable_histories_are_rejected(calls):
     assert not is_linearizable(calls)
     names = NameHistory()
     for call in calls:

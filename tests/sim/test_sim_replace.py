@@ -139,7 +139,7 @@ async def the_one_that_was_away_hears_only_of_a_new_leader(driver):
 
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", [1, 2])
-def test_who_was_away_learns_of_a_replaced_leader(seed):
+def test_a_node_that_was_down_learns_of_a_replaced_leader(seed):
     scenario = the_one_that_was_away_hears_only_of_a_new_leader
     result = run_plan(
         seed, SimPlan(nodes=5, seconds=8, operations=100, scenario=scenario, features=())

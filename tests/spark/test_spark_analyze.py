@@ -243,7 +243,7 @@ def test_periods_and_timelines_equal_their_definitions():
         assert actual[:released] == pytest.approx(wanted[:released], abs=0.001, rel=0)
 
 
-def test_what_counts_against_the_slo():
+def test_each_kind_of_message_counts_toward_the_slo_as_specified():
     cases = {
         "prompt": [attempt(0, SLO, 50)],
         "slow-retry": [

@@ -167,7 +167,7 @@ def test_the_whole_audit_fails_with_the_place_of_what_is_wrong(spark, tmp_path, 
     assert (order.violations, len(order.findings)) == (3, 2)
 
 
-def test_what_was_not_asked_is_said(cluster):
+def test_the_report_lists_skipped_audits_with_their_reasons(cluster):
     only = ["machine", "acknowledged"]
     report = audit_with(
         None, [str(cluster)], logs=scanned(cluster), only=only, machine_entries_max=0

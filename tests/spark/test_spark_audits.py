@@ -209,7 +209,7 @@ def test_replicas_finds_other_bytes_under_the_same_chain_value(tmp_path):
     assert violations == [("n3", None, None, detail)]
 
 
-def test_replicas_names_who_is_behind_and_what_a_minority_holds(tmp_path, monkeypatch):
+def test_the_replicas_audit_reports_lagging_replicas_and_minority_groups(tmp_path, monkeypatch):
     monkeypatch.setattr(Evidence, "unknown_majorities", [])
     author = build_author()
     write_replica(tmp_path / "n1", author.entries)

@@ -362,7 +362,7 @@ def test_a_log_that_begins_behind_another_history_is_found(cluster):
     ]
 
 
-def test_who_sent_what_is_gone_is_said_to_be_unknown(copy, leader, tmp_path):
+def test_compacted_messages_in_no_ledger_are_a_note_and_no_violation(copy, leader, tmp_path):
     shutil.rmtree(copy / "n3")
     some = [row for row in ledger_rows(leader) if row["index"] not in {3, 5}]
     audit = auditor(copy, tmp_path, some)

@@ -139,7 +139,7 @@ def test_unfit_versions_are_skipped_with_a_reason(monkeypatch, tmp_path, version
     assert found.skipped == (f"JAVA_HOME ({tmp_path}/unfit/bin/java): {reason}",)
 
 
-def test_what_does_not_answer_is_skipped(monkeypatch, tmp_path):
+def test_find_java_reports_each_missing_failing_or_hanging_candidate(monkeypatch, tmp_path):
     """A missing one, one that fails and one that hangs: all are told in the error."""
     monkeypatch.setenv("JAVA_HOME", str(tmp_path / "nowhere"))
     failing = tmp_path / "failing" / "java"

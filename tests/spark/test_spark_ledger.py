@@ -68,7 +68,7 @@ def test_a_ledger_is_read_with_unsigned_numbers_and_without_a_cut_line(tmp_path)
         ('{"format": "raftq-ledger", "version": 1}\n{"queue": 1}\n', "row 1"),
     ],
 )
-def test_what_is_no_ledger_is_refused(tmp_path, lines, message):
+def test_a_malformed_or_missing_ledger_is_refused(tmp_path, lines, message):
     (tmp_path / "ledger").write_text(lines)
     with pytest.raises(InvalidArgument, match=message):
         read_ledger(tmp_path / "ledger")

@@ -258,7 +258,7 @@ def test_a_write_that_fails_stops_the_log(world, monkeypatch):
     world.check()
 
 
-def test_what_waits_when_a_log_is_closed_leaves_no_hole(world):
+def test_pending_writes_that_fail_at_close_leave_no_hole(world):
     world.write_and_sync()
     for size in (100, 3 << 20, 100):
         write = world.writer.write(world.writer.bodies(1, size))

@@ -149,7 +149,7 @@ def test_entries_are_shown_with_what_they_lack(cluster):
     assert shown.rstrip().endswith("1 bodies removed")
 
 
-def test_what_is_gone_rightly_is_sound(cluster):
+def test_verify_accepts_correctly_compacted_replicas(cluster):
     code, shown = run("verify", cluster, "--json", "--allow-partial")
     assert code == 0, shown
     verdict = json.loads(shown)

@@ -41,7 +41,7 @@ def test_entries_are_cut_at_a_size_but_one_is_always_given(world):
         log.entries(0, 2, 100)
 
 
-def test_who_reads_on_costs_no_entry_a_second_read(world, monkeypatch):
+def test_sequential_reads_read_each_entry_once(world, monkeypatch):
     """An append names the chain value before it, and that is proved only by the whole entry."""
     world.write_and_sync(20, 10_000)
     log, read = world.log, []

@@ -288,7 +288,7 @@ def test_a_suffix_for_a_peer_stops_at_what_is_lost_here():
     assert suffix(world.log, 1, first - 1, 1 << 20).entries[-1].index == first - 1
 
 
-def test_what_rots_before_a_peer_asks_is_not_given_to_it():
+def test_a_corrupt_entry_is_not_served_to_a_peer():
     world = make()
     world.open()
     path = world.segments()[0]
@@ -377,7 +377,7 @@ def test_a_log_that_lost_the_snapshot_it_begins_with_says_so():
     assert world.open().needs_snapshot
 
 
-def test_what_rotted_stays_hidden_when_its_patch_lets_go_of_bodies():
+def test_a_corrupt_batch_stays_hidden_after_its_patch_is_compacted():
     """A repaired entry is packed: its batch is gone then, and not back where it was damaged."""
     world = make()
     world.open()

@@ -9,7 +9,7 @@ from raftq.sim.environment.disk import SimulatedCrash
 from raftq.storage import small_file
 
 
-def test_what_was_saved_is_loaded_and_what_never_was_is_none():
+def test_load_returns_the_last_saved_value_or_none():
     disk = ReplicaStorage().disk
     assert small_file.load(disk, "node") is None
     small_file.save(disk, "node", b"one")
