@@ -4,7 +4,7 @@ Each kind of number that crosses a module boundary has its own type, so mypy ref
 an index is expected. At run time they are plain ints, at no cost.
 """
 
-from typing import NewType
+from typing import Final, NewType
 
 ClusterId = NewType("ClusterId", int)
 """128-bit random identity of a cluster, generated at bootstrap."""
@@ -67,3 +67,7 @@ It is higher than any real token, so no mirror process can write to that standby
 
 MAX_GENERATION = 2_000
 """Keeps epochs within 31 bits, and offsets exact as JSON numbers."""
+
+
+DEFAULT_SUBSCRIPTION: Final = "default"
+"""The subscription that a call means if it names none."""

@@ -10,6 +10,8 @@ SECOND = 1_000_000  # microseconds
 
 # --- Formats -----------------------------------------------------------------------------------
 
+OFFSET_MAX = (1 << 63) - 1
+"""The highest offset that a request may name."""
 FORMAT_VERSION = 1
 """The version byte of a batch, entry, write unit, segment and snapshot."""
 FEATURE_LEVEL = 8

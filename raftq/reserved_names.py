@@ -213,7 +213,7 @@ DEAD_HEADER_PREFIX: Final = _declare(ReservedName(
     is_copied=False,
 ))
 RETURNED_HEADER: Final = _declare(ReservedName(
-    "header", "raftq-dead-returned", owner="client.returning",
+    "header", "raftq-dead-returned", owner="calls.returning",
     meaning="This dead letter was sent back for one subscription. "
             "The consumers of all others acknowledge it without handling it.",
     is_copied=False,

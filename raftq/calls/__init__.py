@@ -15,12 +15,13 @@ Formats and names
     error_texts  the texts that mark a job's error as a wait, a crash or given up
     flow_queues  recognizes a queue of flows by its name
     seen         a job together with its message
-    timing       computes when a schedule fires
+    task_names   two functions that earlier releases offered
     flows        the stored data of flows: their steps and their progress
 Listing and finding
     scan         iterates over the jobs of a queue and its dead-letter queue
     census       counts each task's jobs within a time limit
     successes    finds recent successes in a queue's log
+    stored       reads messages by their positions
     finding      finds a job by its id
     resolving    finds the message or the job that a user has named
     situation    reads one job's progress, pending abort and failing line of code
@@ -30,17 +31,20 @@ Listing and finding
     ownership    tells which application a queue belongs to, and so which records may name it
     own_queues   adds the queues that the application declares
 Changing jobs
-    grants       checks an action's grants before its first write
     job_actions  retries and cancels jobs
     run_now      makes waiting jobs ready
+    waking       ends the delay of their messages
     aborting     aborts a job or a flow that a tool has found
     aborts       requests the abort of one job, through a log that workers follow
     returns      sends dead letters from a dead-letter queue back to their source
+    returning    builds the copies that it sends
     return_capacity  tells how many of them fit in a queue that drops its oldest messages
     forwarded    does that for chosen dead letters, without receiving the others
 The application's auxiliary logs
     log_names    their names
     log_encryption  decides whether a new one is encrypted
+    borrowed_keys  lets one use the key of the application's queues
+    queue_lookup checks and waits for one that another process may create
     job_logs     reads and writes the logs of aborts and of progress
     progress     the record of a job's progress
     records      reads the log of results

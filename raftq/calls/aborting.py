@@ -19,11 +19,11 @@ from raftq.calls.flows.journal import FlowJournal
 from raftq.calls.flows.overview import holds_plan
 from raftq.calls.flows.plan import FlowPlan, NewerPlan, decode_plan
 from raftq.calls.format import MalformedTask
-from raftq.calls.grants import NeededGrant, require_grants
 from raftq.calls.job_logs import JobRef, find_application
 from raftq.calls.seen import SeenJob
-from raftq.client.client import BaseClient
+from raftq.client.internal.requests import BaseClient
 from raftq.errors import InvalidArgument
+from raftq.worker.grants import NeededGrant, require_grants
 
 
 async def abort_job(

@@ -8,17 +8,17 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Final, Literal
 
+from raftq import Receipt
 from raftq.backoff import Backoff
-from raftq.calls.grants import NeededGrant, current_user, require_grants
 from raftq.calls.job_logs import ApplicationInfo, JobLog, JobRecord, JobRef
 from raftq.calls.log_names import ABORTS_LOG
 from raftq.calls.seen import WAITING
-from raftq.client.administration.message_status import UNFINISHED
-from raftq.client.client import BaseClient
-from raftq.client.producing.receipts import Receipt
+from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.results import UNFINISHED
 from raftq.endings import CANCELLED, TTL_EXPIRED
 from raftq.errors import Conflict, RaftqError
 from raftq.partial_effects import after_effect
+from raftq.worker.grants import NeededGrant, current_user, require_grants
 
 AbortState = Literal["cancelled", "requested", "ended"]
 """A "requested" job may still be running. An "ended" one has succeeded, died or expired first."""

@@ -14,15 +14,15 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from raftq import QueueStats
 from raftq.calls.job_queues import lacks_worker, may_have_successes, may_hold_messages
 from raftq.calls.records import AckedJob
 from raftq.calls.scan import FOREIGN_MAX, JobScan, ScanLeg, legs_of
 from raftq.calls.seen import STATES, SeenJob
 from raftq.calls.successes import SuccessSearch
-from raftq.client.administration.stats import QueueStats
 from raftq.client.message_walk import MessageWalker
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import RaftqError
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.task_groups import together
 
 MESSAGES_MAX: Final = 20_000

@@ -14,6 +14,7 @@ from contextlib import aclosing, suppress
 from typing import Final, NamedTuple
 
 from raftq.calls.flow_queues import holds_flows
+from raftq import AsyncClient
 from raftq.calls.format import Call
 from raftq.calls.ids import JobId, not_found
 from raftq.calls.job_state import JobState, latest_record, state_of
@@ -22,13 +23,12 @@ from raftq.calls.member_errors import MemberErrors
 from raftq.calls.records import ResultRecord, state_at
 from raftq.calls.scan import FOREIGN_MAX, JobScan, ScanLeg, legs_of
 from raftq.calls.seen import STATES, MessageLocation, SeenJob, in_own_queue
-from raftq.client.administration.message_status import UNKNOWN
-from raftq.client.client import AsyncClient
+from raftq.calls.stored import read_stored
+from raftq.client.internal.results import UNKNOWN, require_complete
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
-from raftq.client.results import DEFAULT_SUBSCRIPTION, require_complete
-from raftq.client.stored import read_stored
 from raftq.endings import FORWARDED
 from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFound
+from raftq.ids import DEFAULT_SUBSCRIPTION
 
 _FINISHED_MAX: Final = 20_000
 """An id without a position is looked for among this many of a queue's newest finished messages."""

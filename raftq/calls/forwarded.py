@@ -17,16 +17,17 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftq.calls.grants import NeededGrant
+from raftq import AsyncClient
 from raftq.calls.names import sqs_id_at
 from raftq.calls.reading import flows_in
 from raftq.calls.returns import SHOWN_DEDUP_ID, DeadLetterReturner, Kept, Sent
-from raftq.client.client import AsyncClient
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.requests import router_of
 from raftq.client.message_walk import MessageWalker, WalkedMessage
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.reserved_names import DEAD_HEADER_PREFIX
+from raftq.worker.grants import NeededGrant
 
 _RETURNED_TOGETHER: Final = 100
 """A crash between the send and the removal can duplicate this many dead letters."""
@@ -36,7 +37,7 @@ _NO_MESSAGE: Final = (0, 1 << 60)
 
 async def open_return(client: AsyncClient, *, holder: str, queue: str) -> DeadLetterReturner:
     """Prepare to return dead letters from the queue `holder` to `queue`. Raises: RaftqError."""
-    keyring = client._router.keyring  # noqa: SLF001 - the keys of its other sends.
+    keyring = router_of(client).keyring
     return DeadLetterReturner(
         client=client,
         source=await client.get_queue(holder),

@@ -10,9 +10,9 @@ import re
 from typing import Final, NamedTuple, Self
 
 from raftq.calls.format import Call, call_id
-from raftq.client.message import BaseMessage
-from raftq.client.options import shown
+from raftq.client.internal.deliveries import BaseMessage
 from raftq.errors import JobNotFound
+from raftq.text.parsing import shown
 
 _FORMAT: Final = re.compile(
     r"([\w.-]{1,80}):(0|[1-9]\d{0,3}):(0|[1-9]\d{0,17}):(.{1,64})", re.ASCII | re.DOTALL

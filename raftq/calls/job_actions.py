@@ -16,19 +16,19 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from raftq.calls.flow_queues import holds_flows
+from raftq import AsyncClient
 from raftq.calls.flows.overview import has_begun, holds_plan
 from raftq.calls.flows.retry import FlowRetry, grants_to_retry, plan_retry, prepare_retry
 from raftq.calls.forwarded import check_removal, open_return, return_from_log
-from raftq.calls.grants import NeededGrant, current_user, require_grants
 from raftq.calls.ids import JobId
 from raftq.calls.returns import Sent
 from raftq.calls.scan import JobScan, JobSelection, ScanLeg
 from raftq.calls.seen import WAITING, MessageLocation, SeenJob
-from raftq.client.client import AsyncClient
 from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied, InvalidArgument
 from raftq.partial_effects import after_effect
 from raftq.text.plurals import counted
+from raftq.worker.grants import NeededGrant, current_user, require_grants
 
 Action = Literal["retry", "cancel"]
 ACTS_ON: Final[dict[Action, tuple[str, ...]]] = {"retry": ("dead",), "cancel": WAITING}

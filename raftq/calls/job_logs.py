@@ -18,23 +18,21 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 import msgspec
 
+from raftq import QueueSummary
+from raftq.calls.borrowed_keys import borrow_key, names_with_keys
 from raftq.calls.decoding import decode_record
 from raftq.calls.format import Call, call_id
 from raftq.calls.log_encryption import must_encrypt
 from raftq.calls.log_names import RESULTS_LOG, create_command
 from raftq.calls.ownership import belongs_to, by_name, owner_of
+from raftq.calls.queue_lookup import once_created
 from raftq.calls.reading import call_in
 from raftq.calls.seen import MessageLocation, SeenJob
 from raftq.client import tracing
-from raftq.client.borrowed_keys import borrow_key, names_with_keys
-from raftq.client.client import BaseClient
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.results import require_complete
 from raftq.client.message_walk import MessageWalker, WalkedMessage
-from raftq.client.queue_lookup import once_created
-from raftq.client.results import (
-    QueueSummary,
-    require_complete,
-)
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
 

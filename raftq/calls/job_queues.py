@@ -5,9 +5,9 @@ The dashboard and `raftq job` use this to choose the queues to scan, and to warn
 
 from typing import Final
 
+from raftq import QueueStats
 from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG, is_application_log
-from raftq.client.administration.stats import QueueStats
-from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.security.permissions import SYSTEM_QUEUES
 
 NO_WORKER_FOR_FLOWS: Final = (

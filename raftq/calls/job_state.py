@@ -20,8 +20,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Generic, Protocol, TypeVar
 
+from raftq import MessageStatus
 from raftq.client.message_walk import MessageStateRange
-from raftq.client.results import MessageStatus
 from raftq.endings import CANCELLED, FORMER_DEAD_LETTERS
 
 JOB_STATES_BY_MESSAGE_STATE: Final = {

@@ -14,10 +14,10 @@ Rules:
 from collections.abc import Collection, Iterable
 from typing import Any, Final
 
+from raftq import QueueClient, QueueSummary
 from raftq.calls.log_names import APPLICATION_LOGS, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.calls.ownership import QueuesByName, belongs_to, by_name, labeled_prefix
-from raftq.client.api import QueueClient
-from raftq.client.results import POSSIBLY_INCOMPLETE, QueueSummary, is_possibly_incomplete
+from raftq.client.internal.results import POSSIBLY_INCOMPLETE, is_possibly_incomplete
 from raftq.errors import NoQuorum
 
 _FOR_FLOWS: Final = (FLOWS_QUEUE, JOURNAL_LOG)

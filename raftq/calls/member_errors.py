@@ -12,8 +12,8 @@ from typing import Any, Final, Self
 
 from raftq.calls.error_texts import without_given_up
 from raftq.calls.flow_queues import holds_flows
+from raftq import DeadLetter, MessageStatus
 from raftq.calls.format import call_id
-from raftq.calls.grants import current_user
 from raftq.calls.ids import JobId
 from raftq.calls.job_logs import ApplicationInfo
 from raftq.calls.job_state import job_state
@@ -21,12 +21,12 @@ from raftq.calls.log_names import FLOWS_QUEUE, RESULTS_LOG
 from raftq.calls.own_queues import OwnQueues
 from raftq.calls.reading import call_in
 from raftq.calls.records import read_records
-from raftq.client.client import BaseClient
+from raftq.calls.stored import read_stored
+from raftq.client.internal.requests import BaseClient
 from raftq.client.message_walk import MessageWalker
-from raftq.client.results import DeadLetter, MessageStatus
-from raftq.client.stored import read_stored
 from raftq.errors import AccessDenied, RaftqError
 from raftq.security.permissions import User
+from raftq.worker.grants import current_user
 
 NAMED_MAX: Final = 3
 """A flow's error names this many failed members."""

@@ -14,12 +14,11 @@ import msgspec
 
 from raftq.calls.decoding import decode_record
 from raftq.calls.job_logs import call_digest
-from raftq.client.client import BaseClient
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.requests import BaseClient
 from raftq.client.message_walk import MessageStateRange, MessageWalker
-from raftq.client.ports import SECOND_US
 from raftq.errors import AccessDenied
-from raftq.limits import MIB
+from raftq.limits import MIB, SECOND
 
 HEARTBEAT_SECONDS: Final = 60.0
 """A worker repeats the note of its schedules this often."""
@@ -97,7 +96,7 @@ async def read_worker_notes(client: BaseClient[Any], log: str) -> list[StoredNot
     async for message in _newest_messages(client, log, _SCHEDULE_NOTES_MAX):
         with suppress(ValueError):  # Another program has written it.
             note = decode_record(message.body, WorkerNote, max_values=_NOTE_VALUES_MAX)
-            written_at = message.source.log_time_us(message.offset) / SECOND_US
+            written_at = message.source.log_time_us(message.offset) / SECOND
             newest[note.worker] = StoredNote(note, written_at)
             total_bytes += len(message.body) - sizes.pop(note.worker, 0)
             sizes[note.worker] = len(message.body)

@@ -4,7 +4,7 @@ from typing import Any
 
 from raftq.calls.job_logs import ApplicationInfo
 from raftq.calls.ownership import OwnerLookup
-from raftq.client.client import BaseClient
+from raftq.client.internal.requests import BaseClient
 
 
 class OwnQueues:

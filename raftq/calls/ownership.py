@@ -18,9 +18,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
+from raftq import QueueSummary
 from raftq.calls.log_names import APPLICATION_LOGS, FLOWS_QUEUE
-from raftq.client.client import BaseClient
-from raftq.client.results import QueueSummary
+from raftq.client.internal.requests import BaseClient
 from raftq.errors import InvalidQueueName, QueueNotFound
 from raftq.reserved_names import APPLICATION_LABEL
 

@@ -10,18 +10,18 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raftq import MessageStatus, QueueSummary
 from raftq.calls.decoding import abridged, decode_record
-from raftq.calls.grants import current_user
 from raftq.calls.ids import JobId
 from raftq.calls.job_state import JobState, Status, job_state
 from raftq.calls.log_names import RESULTS_LOG
 from raftq.calls.ownership import QueuesByName, belongs_to, by_name, owner_of
 from raftq.calls.seen import MessageLocation, SeenJob
-from raftq.client.client import BaseClient
-from raftq.client.results import MessageStatus, QueueSummary
+from raftq.client.internal.requests import BaseClient
 from raftq.errors import InvalidArgument, JobNotFound, QueueNotFound, RaftqError
 from raftq.security.permissions import User
 from raftq.task_groups import together
+from raftq.worker.grants import current_user
 
 _RECORDS_MAX: Final = 20
 """The newest that are read of a job. Each attempt writes one or two, and the last ones count."""

@@ -8,18 +8,18 @@ from contextlib import suppress
 from itertools import islice, zip_longest
 from typing import Final
 
+from raftq import AsyncClient
 from raftq.calls.finding import JobDetails, JobFinder
 from raftq.calls.ids import JobId
 from raftq.calls.names import CallId, Name, NamedPosition, SqsId, parse_name, sqs_id_at
 from raftq.calls.seen import MessageLocation, origin_of
-from raftq.client.administration.positions import NamedMessage
-from raftq.client.client import AsyncClient
-from raftq.client.message import BaseMessage
+from raftq.calls.stored import read_stored
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.requests import NamedMessage
 from raftq.client.message_walk import MessageWalker
-from raftq.client.options import OFFSET_MAX
-from raftq.client.stored import read_stored
 from raftq.errors import AccessDenied, InvalidArgument, JobNotFound, QueueNotFound
 from raftq.ids import GENERATION_OFFSETS
+from raftq.limits import OFFSET_MAX
 from raftq.reserved_names import DEAD_HEADER_PREFIX, SQS_CREATED_LABEL
 from raftq.text.commands import raftq_command
 

@@ -10,10 +10,8 @@ from functools import partial
 from itertools import accumulate
 from typing import Self
 
-from raftq.client.api import QueueClient
-from raftq.client.client import AsyncClient
-from raftq.client.message import Message
-from raftq.client.transport.paging import fetch_pages
+from raftq import AsyncClient, Message, QueueClient
+from raftq.client.internal.requests import fetch_pages, router_of
 from raftq.errors import QueueFull
 from raftq.federation.client import AsyncFederatedClient
 from raftq.wire import operations as ops
@@ -24,7 +22,7 @@ class ReturnCapacity:
 
     def __init__(self, clusters: Sequence[AsyncClient], queue: str, seconds: float) -> None:
         # The public description leaves the capacity out.
-        routers = [each._router for each in clusters]  # noqa: SLF001
+        routers = [router_of(each) for each in clusters]
         self._calls = [partial(router.call, seconds=seconds) for router in routers]
         self._deadline = routers[0].deadline(seconds)
         self._queue = queue

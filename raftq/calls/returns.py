@@ -1,7 +1,7 @@
 """Returns dead letters from a dead-letter queue: it sends copies to a target queue, then has them removed.
 
 SQS move tasks, the dashboard, `raftq job retry` and `raftq dead return` all use `DeadLetterReturner`, so all
-send the same copies. `raftq.client.returning` builds their headers, and tells which must not be sent.
+send the same copies. `raftq.calls.returning` builds their headers, and tells which must not be sent.
 
 Rules:
 1. A dead letter is removed only after its copy has reached a quorum, so a crash can duplicate but not lose it.
@@ -20,16 +20,14 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
+from raftq import AsyncClient, Message, QueueClient, Receipt
 from raftq.calls.format import level_of
 from raftq.calls.progress import first_job_header
 from raftq.calls.reading import call_in
 from raftq.calls.return_capacity import ReturnCapacity
-from raftq.client.api import QueueClient
-from raftq.client.client import AsyncClient
-from raftq.client.encryption import OVERHEAD_BYTES, Keyring
-from raftq.client.message import BaseMessage, Message
-from raftq.client.producing.receipts import Receipt
-from raftq.client.returning import DeadLetterCopy, copies_of, filter_refusal, missing_refusal
+from raftq.calls.returning import DeadLetterCopy, copies_of, filter_refusal, missing_refusal
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.settings import OVERHEAD_BYTES, Keyring
 from raftq.endings import FILTERED, SETTLED_BEFORE
 from raftq.errors import InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.queue_options import wants_marked_bodies

@@ -5,12 +5,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from raftq import AsyncClient
 from raftq.calls.finding import JobDetails
 from raftq.calls.scan import JobScan, ScanLeg
 from raftq.calls.seen import WAITING, SeenJob
-from raftq.client.client import AsyncClient
+from raftq.calls.waking import PARKED_REASON, MessageWaker, WakeOutcome
 from raftq.client.message_walk import MessageWalker
-from raftq.client.waking import PARKED_REASON, MessageWaker, WakeOutcome
 from raftq.errors import AccessDenied
 from raftq.partial_effects import after_effect
 

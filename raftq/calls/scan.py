@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftq.calls.flow_queues import holds_flows
+from raftq import AsyncClient, QueueStats
 from raftq.calls.job_state import state_of
 from raftq.calls.log_names import is_application_log
 from raftq.calls.member_errors import MemberErrors
@@ -24,14 +25,12 @@ from raftq.calls.seen import (
     in_own_queue,
     origin_of,
 )
-from raftq.client.administration.stats import QueueStats
-from raftq.client.client import AsyncClient
-from raftq.client.message import detach
+from raftq.client.internal.deliveries import detach
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage, WalkStep
-from raftq.client.options import OFFSET_MAX
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.endings import FILTERED
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
+from raftq.ids import DEFAULT_SUBSCRIPTION
+from raftq.limits import OFFSET_MAX
 
 FOREIGN_MAX: Final = 2_000
 """Unless it is named, a queue that begins with this many messages that are not jobs is taken to have none."""

@@ -13,6 +13,7 @@ from datetime import timedelta, timezone
 from itertools import islice
 from typing import Final, NamedTuple, Self
 
+from raftq import AsyncClient, MessageStatus, QueueStats, QueueSummary
 from raftq.calls.finding import JobFinder
 from raftq.calls.format import is_tick
 from raftq.calls.ids import JobId
@@ -30,18 +31,15 @@ from raftq.calls.reading import call_in
 from raftq.calls.records import ResultLogs, state_at
 from raftq.calls.scan import JobScan
 from raftq.calls.seen import MessageLocation, SeenJob, in_own_queue, origin_of
-from raftq.calls.timing import Timing
-from raftq.client.administration.stats import QueueStats
-from raftq.client.client import AsyncClient
-from raftq.client.message import detach
+from raftq.client.internal.deliveries import detach
+from raftq.client.internal.requests import router_of
 from raftq.client.message_walk import MessageStateRange, MessageWalker
-from raftq.client.ports import SECOND_US
-from raftq.client.results import MessageStatus, QueueSummary
 from raftq.endings import REPEATED
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.limits import MAX_SHOWN_NAME, MIB
+from raftq.limits import MAX_SHOWN_NAME, MIB, SECOND
 from raftq.reserved_names import SCHEDULE_HEADER
 from raftq.task_groups import at_most
+from raftq.worker.timing import Timing
 
 ACTIVE: Final = "active"
 NO_WORKER: Final = "no worker"
@@ -87,7 +85,7 @@ class SeenSchedule:
         if timing is None or self.state == REMOVED:
             return None
         with suppress(StopIteration):  # A cron expression can match no further date.
-            return timing.tick_after(int(self.seen_at * SECOND_US)) / SECOND_US
+            return timing.tick_after(int(self.seen_at * SECOND)) / SECOND
         return None
 
     def _timing(self) -> Timing | None:
@@ -181,8 +179,8 @@ class ScheduleSearch:
 
     def _add(self, notes: list[StoredNote], queues: Mapping[str, QueueStats]) -> None:
         ticks = last_noted_ticks(notes)
-        clock = self._client._router.outside.clock  # noqa: SLF001 - the client's own port.
-        schedules = noted_schedules(notes, clock.wall() / SECOND_US, self._limit)
+        clock = router_of(self._client).outside.clock
+        schedules = noted_schedules(notes, clock.wall() / SECOND, self._limit)
         if len(schedules) == self._limit:
             self.problems.append(f"only {self._limit:,} schedules of an application are shown")
         for schedule in schedules:

@@ -7,6 +7,7 @@ import json
 import sys
 from typing import Final, NamedTuple
 
+from raftq import Attempt, DeadLetter
 from raftq.calls.decoding import TOO_LARGE, decoded_bytes
 from raftq.calls.error_texts import UNKNOWN_TASK, is_given_up
 from raftq.calls.flow_queues import holds_flows
@@ -16,13 +17,12 @@ from raftq.calls.job_state import state_of
 from raftq.calls.log_names import is_application_log
 from raftq.calls.reading import call_in, cause_of_death, job_name
 from raftq.calls.value_limits import NestedTooDeeply, check_values
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import BaseMessage
 from raftq.client.message_walk import MessageHolder, MessageStateRange, WalkedMessage
-from raftq.client.ports import SECOND_US
-from raftq.client.results import DEFAULT_SUBSCRIPTION, Attempt, DeadLetter
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.failures import failures_before_death, is_failure
-from raftq.limits import MAX_QUEUE_NAME, MAX_REASON_BYTES, MAX_SHOWN_NESTING
+from raftq.ids import DEFAULT_SUBSCRIPTION
+from raftq.limits import MAX_QUEUE_NAME, MAX_REASON_BYTES, MAX_SHOWN_NESTING, SECOND
 from raftq.reserved_names import DEAD_HEADER_PREFIX
 
 STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
@@ -106,14 +106,14 @@ class SeenJob(NamedTuple):
     def enqueued_at(self) -> float:
         """When the job was enqueued, by the cluster's clock, because a sender can choose any timestamp."""
         message = self.held.message
-        stored_at = message.source.log_time_us(message.offset) / SECOND_US
+        stored_at = message.source.log_time_us(message.offset) / SECOND
         # A dead-letter queue has stored it long after it was enqueued.
         return max(min(message.timestamp, stored_at), 0) if self.dead_letter_queue else stored_at
 
     @property
     def due(self) -> float | None:
         """When its delay ends, in seconds since 1970."""
-        return self.detail.until_us / SECOND_US if self.detail.state == "delayed" else None
+        return self.detail.until_us / SECOND if self.detail.state == "delayed" else None
 
     @property
     def cause(self) -> str:

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from raftq import AsyncClient
 from raftq.calls.aborts import ABORTABLE, abort_log
 from raftq.calls.finding import JobDetails
 from raftq.calls.flows.journal import FlowJournal
@@ -26,7 +27,6 @@ from raftq.calls.notes import error_type, read_failure
 from raftq.calls.ownership import by_name, owner_of
 from raftq.calls.progress import Progress, first_job, progress_log, read_progress
 from raftq.calls.seen import WAITING, SeenJob
-from raftq.client.client import AsyncClient
 from raftq.errors import AccessDenied, RaftqError
 from raftq.task_groups import together
 

@@ -20,15 +20,15 @@ from raftq.calls.reading import call_in, job_name
 from raftq.calls.records import AckedJob
 from raftq.calls.scan import JobScan
 from raftq.calls.seen import MessageLocation, SeenJob
-from raftq.client.browse import PAGE_BYTES
-from raftq.client.message import detach
+from raftq.client.internal.deliveries import detach
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
-from raftq.client.ports import SECOND_US
-from raftq.limits import KIB
+from raftq.limits import KIB, MIB, SECOND
 
 _FIRST_STEP_MESSAGES: Final = 100
 _STEP_MESSAGES_MAX: Final = 2_000
-_STEP_BYTES_MAX: Final = 2 * PAGE_BYTES
+_STEP_BYTES: Final = 4 * MIB
+"""The size of the bodies that one step aims to read."""
+_STEP_BYTES_MAX: Final = 2 * _STEP_BYTES
 _SHARED_BATCH_BYTES_MAX: Final = 64 * KIB
 """A message may keep a batch of this size during a step, because detaching each is slow."""
 
@@ -148,7 +148,7 @@ class SuccessSearch:
                 wanted.append(held)
             if step.found:
                 first = step.found[0].message
-                oldest_at = min(oldest_at, first.source.log_time_us(first.offset) / SECOND_US)
+                oldest_at = min(oldest_at, first.source.log_time_us(first.offset) / SECOND)
         jobs = [await self._scan.job_in(held) for held in await messages.with_states(wanted)]
         successes = await self._confirmed([job for job in jobs if job and job.state == "succeeded"])
         self.unreadable += unreadable
@@ -161,7 +161,7 @@ class SuccessSearch:
         unread.window = _STEP_MESSAGES_MAX if rows else 2 * unread.window
         if body_bytes:
             unread.step = min(
-                4 * unread.step, _STEP_MESSAGES_MAX, 1 + count * PAGE_BYTES // body_bytes
+                4 * unread.step, _STEP_MESSAGES_MAX, 1 + count * _STEP_BYTES // body_bytes
             )
         return successes
 

@@ -5,9 +5,9 @@
 - `blocking/`: `Client`, which runs the asynchronous one on a private thread.
 - `producing/`, `consuming/`, `transactions/`, `administration/`: the operations.
 - `transport/`: URLs, connections, routing, retries and sessions.
-- `reading/`: reads of logs and keys. `message_walk`, `browse`: inspect messages without delivering them.
-- `sharing`: concurrent calls share a request. `single_flight`: they share a lookup or an opening.
-- `arguments`: copies arguments that are read later. `variables`: sets a context variable for a block.
+- `reading/`: reads of logs and keys. `message_walk`: inspects messages without delivering them.
+- `internal/`: what the packages built on the client may use beyond its public API.
+- `arguments`: copies arguments that are read later.
 - `message`, `options`, `results`: received messages, arguments and administrative results.
 - `losses`, `loss_scope`: whether a received message is lost, and cancelling its handler then.
 - `encryption`, `tracing`, `ledger`, `hybrid_clock`: optional features and message timestamps.

@@ -44,7 +44,6 @@ from raftq.client.producing.receipts import Receipt, Receipts
 from raftq.client.reading.by_key import KeyHistory, KeyRead
 from raftq.client.reading.key_pages import KeyPages
 from raftq.client.reading.partition import UnpackSettings
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transactions.append import AppendArguments, PreparedAppend
 from raftq.client.transactions.appender import Appender
 from raftq.client.transactions.commit import ClientParts
@@ -59,7 +58,7 @@ from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
 from raftq.filters import Filter, copy_filter, encode_filter
-from raftq.ids import QueueId
+from raftq.ids import DEFAULT_SUBSCRIPTION, QueueId
 from raftq.outcomes import combined
 from raftq.placement.partitioner import partition_for
 from raftq.reserved_names import DEAD_QUEUE_HEADER, DEAD_REASON_HEADER

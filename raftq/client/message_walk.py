@@ -32,10 +32,10 @@ from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets, OffsetSet, un
 from raftq.client.reading.budget import make_room, size_when_read
 from raftq.client.reading.partition import reader_target
 from raftq.client.reading.requests import QueueReads
-from raftq.client.results import DEFAULT_SUBSCRIPTION, Attempt
+from raftq.client.results import Attempt
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, QueueNotFound, UnsupportedVersion
-from raftq.ids import Micros, Offset, Partition
+from raftq.ids import DEFAULT_SUBSCRIPTION, Micros, Offset, Partition
 from raftq.limits import KIB, MIB
 from raftq.task_groups import together
 from raftq.wire import operations as ops

@@ -14,27 +14,31 @@ from typing import Any, Final, Literal, NamedTuple, TypedDict, cast
 from raftq.client.ports import SECOND_US
 from raftq.env.clock import mocked_offset
 from raftq.errors import InvalidArgument
-from raftq.limits import DELAY_MICROS_MAX, TIMESTAMP_MICROS_MAX, VISIBILITY_MICROS_MAX
+from raftq.limits import DELAY_MICROS_MAX, OFFSET_MAX, VISIBILITY_MICROS_MAX
 from raftq.queue_options import OPTIONS, options_of
 from raftq.text.parsing import (
     Duration,
+    Moment,
     Size,
+    check_names,
+    duration_us,
     normalize_choice,
     parse_choice,
     parse_duration,
     parse_size,
+    parse_timestamp_us,
+    shown,
+    text_bytes,
 )
 from raftq.text.plurals import counted
 from raftq.text.rates import Rate, parse_rate
 from raftq.wire import operations as ops
 from raftq.wire.requests import ACKS_NAMES, ACKS_QUEUE
 
-Moment = float | datetime
 Start = Literal["earliest", "latest"] | int | float | datetime
 """A start position: an int is an offset; a datetime, or a float of seconds since 1970, is a time."""
 
 PRIORITY_MAX: Final = 255
-OFFSET_MAX: Final = (1 << 63) - 1
 
 _REFUSABLE: Final = ("delay", "deliver_at", "priority", "dedup_id")
 """Options that a queue may refuse, depending on its configuration."""
@@ -167,36 +171,6 @@ QueueOptions.__doc__ = "\n    ".join(
 )
 
 
-def duration_us(seconds: Duration, name: str, *, high_us: int = DELAY_MICROS_MAX) -> int:
-    """Convert a duration to microseconds. `name` is for the error. Raises: InvalidArgument."""
-    seconds = parse_duration(seconds, name)
-    # Check the range first: infinities and huge numbers cannot be converted.
-    if not 0 <= seconds <= high_us // SECOND_US:
-        raise InvalidArgument(
-            f"{name} must be 0 to {high_us // SECOND_US} seconds, not {shown(seconds)}"
-        )
-    return round(seconds * SECOND_US)
-
-
-def text_bytes(text: object, name: str) -> bytes:
-    """Encode text as UTF-8. Raises: InvalidArgument for other types and for lone surrogates."""
-    try:
-        if isinstance(text, str):
-            return text.encode()
-    except UnicodeEncodeError:
-        pass
-    raise InvalidArgument(f"{name} must be Unicode text, not {shown(text)}")
-
-
-def shown(value: object) -> str:
-    """Return a short repr of an invalid value, for an error message. Python refuses to print huge integers."""
-    if isinstance(value, int) and abs(value) >> 64:
-        return "a number of more than 64 bits"
-    if type(value) is str or type(value) is bytes:
-        value = value[:100]  # The whole text could take seconds to escape.
-    return f"{value!r:.100}"
-
-
 def visibility_us(seconds: Duration | None) -> int:
     """Convert a visibility timeout. None becomes 0, which selects the queue's setting.
 
@@ -205,24 +179,6 @@ def visibility_us(seconds: Duration | None) -> int:
     if seconds is None:
         return 0
     return max(duration_us(seconds, "visibility_timeout", high_us=VISIBILITY_MICROS_MAX), 1)
-
-
-def parse_timestamp_us(timestamp: Moment | None, name: str) -> int:
-    """Convert a timestamp to microseconds since 1970. Only None becomes 0. Raises: InvalidArgument."""
-    if timestamp is None:
-        return 0
-    if isinstance(timestamp, datetime):
-        if timestamp.tzinfo is None:
-            raise InvalidArgument(f"{name} needs a time zone: use datetime.now(UTC)")
-        timestamp = timestamp.timestamp()
-    if (
-        not isinstance(timestamp, int | float)
-        or not 0 <= timestamp < TIMESTAMP_MICROS_MAX / SECOND_US
-    ):
-        raise InvalidArgument(
-            f"{name} must be a datetime, or seconds since 1970, up to the year 9999, not {shown(timestamp)}"
-        )
-    return max(round(timestamp * SECOND_US), 1)
 
 
 def read_start(start: Start) -> str | int | dict[str, int]:
@@ -249,14 +205,6 @@ def read_acks(acks: object) -> int:
     if acks not in ACKS_NAMES:
         acks = parse_choice(acks, reversed(ACKS_NAMES), "acks")
     return ACKS_NAMES.index(acks)
-
-
-def check_names(options: Mapping[str, object], known: type) -> None:
-    """Refuse unknown options, so that a misspelt one is not ignored. Raises: InvalidArgument."""
-    names = known.__annotations__
-    for name in options:
-        if name not in names:
-            raise InvalidArgument(f"there is no option {name!r}; choose from {', '.join(names)}")
 
 
 def read_queue_options(options: Mapping[str, object]) -> dict[str, object]:

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from raftq.batch import EncodedHeaders, encode, read_header
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import Keyring
-from raftq.client.options import OFFSET_MAX, SharedOptions
+from raftq.client.options import SharedOptions
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.identity import ProducerIdentity
 from raftq.client.producing.outgoing import OutgoingBatch
@@ -32,7 +32,7 @@ from raftq.client.transport.routing import Router
 from raftq.client.transport.url import Address
 from raftq.errors import InvalidArgument, RaftqError, SequenceGap
 from raftq.ids import Offset, Partition, QueueId
-from raftq.limits import PRODUCER_WINDOW
+from raftq.limits import OFFSET_MAX, PRODUCER_WINDOW
 from raftq.placement.partitioner import partition_for
 from raftq.task_groups import cancel_all, together
 from raftq.wire import operations as ops

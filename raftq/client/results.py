@@ -12,8 +12,6 @@ from raftq.errors import NoQuorum
 from raftq.filters import FilterValue
 from raftq.wire.operations import Freshness, StoredConfig
 
-DEFAULT_SUBSCRIPTION: Final = "default"
-
 POSSIBLY_INCOMPLETE: Final = (
     "the list of queues is possibly incomplete, because the node cannot reach a quorum of the "
     "metadata group; see `raftq cluster status`"

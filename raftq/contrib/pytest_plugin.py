@@ -17,7 +17,7 @@ except ImportError as missing:
     ) from missing
 
 if TYPE_CHECKING:
-    from raftq.client.blocking import Client
+    from raftq import Client
     from raftq.embedded.testing import ControlledCluster
 
 

@@ -384,8 +384,8 @@ class LoopRuntime:
 
     async def _dial(self, url: str, token: str, cluster: str) -> "Router":
         """Connect to another cluster. Few nodes do, so another thread imports the client on first use."""
-        await offload(import_module, "raftq.client.transport.cluster_link")
-        from raftq.client.transport.cluster_link import dial  # noqa: PLC0415
+        await offload(import_module, "raftq.embedded.cluster_link")
+        from raftq.embedded.cluster_link import dial  # noqa: PLC0415
 
         return await dial(url, token, cluster, tls_ca=self._options.tls_ca)
 

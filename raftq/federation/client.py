@@ -19,14 +19,13 @@ from raftq.client.consuming.receive import check_receive
 from raftq.client.consuming.settle import error_about, settle_error
 from raftq.client.lifetime import ManagedClient
 from raftq.client.message import BaseMessage, WrapSettler
-from raftq.client.options import ManyOptions, MessageOptions, text_bytes
+from raftq.client.options import ManyOptions, MessageOptions
 from raftq.client.producing.encoding import (
     as_bytes,
     encode_many,
     envelope_of,
 )
 from raftq.client.producing.producer import DEFAULT_WINDOW, check_batching
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.admin import FederationAdministration
 from raftq.federation.clusters.registry import ClusterOptions, Registry
@@ -42,9 +41,10 @@ from raftq.federation.sharding import ShardAdministration
 from raftq.federation.single_messages import SingleMessages
 from raftq.federation.subscriptions import refuse_filter
 from raftq.filters import Filter
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.outcomes import combined
 from raftq.partial_effects import errors_in
-from raftq.text.parsing import Duration, Size
+from raftq.text.parsing import Duration, Size, text_bytes
 
 
 class BaseFederatedClient(

@@ -15,13 +15,13 @@ from raftq.client import tracing
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.scheduler import share_readers
 from raftq.client.consuming.settle import settle_error
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 from raftq.federation.message import AnyFederated
 from raftq.federation.receiving import race, rotated
 from raftq.federation.subscriptions import PartSubscriptions
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.placement.federation import Layout
 from raftq.task_groups import cancel_all, together
 

@@ -16,7 +16,6 @@ from typing import Any, Final, NamedTuple, TypeVar, Unpack
 import msgspec
 
 from raftq import levels
-from raftq.client.consuming.following import FollowingSettling, queue_with_id
 from raftq.client.consuming.leases import Lease
 from raftq.client.consuming.receive import Receiver
 from raftq.client.consuming.settle import runs_of
@@ -25,7 +24,6 @@ from raftq.client.message import BaseMessage, NackOptions, Settler, WrapSettler
 from raftq.client.partitions import PartitionClient
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.producer import Producer
-from raftq.client.single_flight import SingleFlight
 from raftq.client.transport.queue_info import QueueInfo, queue_info
 from raftq.client.transport.routing import Router
 from raftq.client.transport.url import parse_url
@@ -40,11 +38,13 @@ from raftq.errors import (
     RaftqError,
     StorageFull,
 )
+from raftq.federation.following import FollowingSettling, queue_with_id
 from raftq.federation.message import on_cluster
 from raftq.federation.part_producer import PartProducer, QueueLocation
 from raftq.ids import ClusterId, QueueId
 from raftq.placement.federation import ClusterRecord, Destination
 from raftq.redaction import printable
+from raftq.single_flight import SingleFlight
 from raftq.task_groups import cancel_all
 from raftq.text.parsing import Duration
 from raftq.wire import operations as ops

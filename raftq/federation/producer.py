@@ -23,7 +23,6 @@ from raftq.client.producing.encoding import (
 )
 from raftq.client.producing.failures import SubmitFailures
 from raftq.client.producing.producer import BUFFER_BYTES, too_large_error
-from raftq.client.single_flight import SingleFlight
 from raftq.client.transport.retry import final_error
 from raftq.env.process import thread_id
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
@@ -33,6 +32,7 @@ from raftq.federation.receiving import race
 from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender, SendCall
 from raftq.federation.single_messages import EncodedMessages, SingleMessages
 from raftq.outcomes import own_copy
+from raftq.single_flight import SingleFlight
 
 _MESSAGE_OVERHEAD: Final = 512
 _LIMIT_SECONDS: Final = 1.0

@@ -24,7 +24,6 @@ from raftq.client.compat.pickles import added_fields_of
 from raftq.client.options import QueueOptions, Start, read_queue_options
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import (
-    DEFAULT_SUBSCRIPTION,
     DeadLetter,
     QueueDescription,
     QueueSummary,
@@ -53,7 +52,7 @@ from raftq.federation.subscriptions import (
     refuse_filter,
 )
 from raftq.filters import Filter
-from raftq.ids import QueueId
+from raftq.ids import DEFAULT_SUBSCRIPTION, QueueId
 from raftq.outcomes import combined
 from raftq.partial_effects import after_effect, apply_all
 from raftq.placement.federation import Layout, Preference, QueueRecord

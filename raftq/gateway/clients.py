@@ -12,10 +12,9 @@ from typing import Any, Final
 
 from async_lru import alru_cache
 
-from raftq.client.administration.users import SigningKey
-from raftq.client.client import AsyncClient
-from raftq.client.encryption import ScopedKeys
-from raftq.client.transport.sweeper import CacheSweeper
+from raftq import AsyncClient, SigningKey
+from raftq.client.internal.requests import CacheSweeper, router_of
+from raftq.client.internal.settings import ScopedKeys
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.federation import GatewayClient, GatewayFederatedClient
 from raftq.gateway.settings import Settings
@@ -54,7 +53,7 @@ class GatewayClients:
         self._keys = ScopedKeys(settings.encryption_keys, self._dead_letter_targets)
         self.own = self.create()
         self._by_user: dict[str | None, _SharedClient] = {}
-        self._spawn = self.own._router.in_background  # noqa: SLF001
+        self._spawn = router_of(self.own).in_background
         self._sweeper = CacheSweeper(self._close_if_unused, self._spawn)
         self._user_names = alru_cache(ttl=_CACHE_SECONDS)(self._list_user_names)
         self._has_users = False
@@ -67,7 +66,7 @@ class GatewayClients:
 
     def allow(self, seconds: float) -> float:
         """Return the timeout for a request that normally takes at most `seconds`. It grows in a slow cluster."""
-        return self.own._router.allow(seconds)  # noqa: SLF001
+        return router_of(self.own).allow(seconds)
 
     async def probe(self) -> None:
         """Read from a quorum of the metadata group. A node's status can still name a leader that is gone.
@@ -76,7 +75,7 @@ class GatewayClients:
         """
         request = ops.METADATA(queue="readiness-probe", fresh=True)
         with suppress(QueueNotFound):
-            await self.own._router.call(request, self.allow(_PROBE_SECONDS))  # noqa: SLF001
+            await router_of(self.own).call(request, self.allow(_PROBE_SECONDS))
 
     def _options(self, **overrides: Any) -> dict[str, Any]:
         settings = self._settings
@@ -103,7 +102,7 @@ class GatewayClients:
             self._sweeper.add(user)
             # An idle client polls its routes, and each refused login adds an audit record.
             home = client if isinstance(client, AsyncClient) else client.home_client
-            home._router.on_login_refused = lambda: self._spawn(self._refused(user))  # noqa: SLF001
+            router_of(home).on_login_refused = lambda: self._spawn(self._refused(user))
         shared = self._by_user[user]
         shared.holders += 1
         try:

@@ -8,18 +8,16 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final, Protocol
 
+from raftq import AsyncClient, Lease, Message, QueueClient
 from raftq.backoff import Backoff
-from raftq.client.api import QueueClient
-from raftq.client.client import AsyncClient
-from raftq.client.consuming.leases import Lease, LeaseResult, LeaseSource, shared_request_id
-from raftq.client.message import Message
-from raftq.client.originals import OriginalPosition, find_original
+from raftq.client.internal.deliveries import LeaseResult, LeaseSource, shared_request_id
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import REFRESH_SECONDS
 from raftq.federation.member import MemberClient
 from raftq.federation.receiving import race
 from raftq.federation.sending import moving_error
+from raftq.gateway.originals import OriginalPosition, find_original
 from raftq.security.permissions import User
 from raftq.text.parsing import Duration
 

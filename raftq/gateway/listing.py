@@ -8,9 +8,9 @@ from contextlib import suppress
 from itertools import chain, compress
 from typing import Final
 
-from raftq.client.client import AsyncClient
-from raftq.client.compat.older_nodes import lacks_operation
-from raftq.client.results import Listing, is_possibly_incomplete
+from raftq import AsyncClient
+from raftq.client.internal.requests import lacks_operation
+from raftq.client.internal.results import Listing, is_possibly_incomplete
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,

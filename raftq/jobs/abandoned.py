@@ -9,12 +9,13 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from raftq import QueueDescription, QueueSummary
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.calls.ownership import belongs_to, by_name
 from raftq.calls.reading import call_in
-from raftq.client.client import BaseClient
-from raftq.client.results import QueueDescription, QueueSummary, require_complete
-from raftq.client.stored import read_stored
+from raftq.calls.stored import read_stored
+from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.results import require_complete
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.jobs.core.findings import warn_of
 from raftq.jobs.core.queue_rules import abandoned_queue

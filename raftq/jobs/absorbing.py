@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, Self
 
 import msgspec
 
-from raftq.client.results import MessageStatus
+from raftq import MessageStatus
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.task_options import log
 from raftq.jobs.definitions import TaskRegistry

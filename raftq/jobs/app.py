@@ -25,13 +25,12 @@ from weakref import WeakSet
 
 import raftq.worker
 from raftq.calls.log_names import FLOWS_QUEUE
-from raftq.client.api import ClientOptions
-from raftq.client.blocking.bridge import process_lock
-from raftq.client.encryption import KEYS_VARIABLE, read_keys
-from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.client.transport.url import VARIABLE as URL_VARIABLE
+from raftq.client.internal.settings import KEYS_VARIABLE, ClientOptions, read_keys
+from raftq.client.internal.settings import VARIABLE as URL_VARIABLE
+from raftq.client.internal.threads import process_lock
 from raftq.env.offload import offload
 from raftq.errors import InvalidArgument, InvalidQueueName
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.jobs.batch import Batch
 from raftq.jobs.checking.report import CheckReport
 from raftq.jobs.cluster import ClusterBackend

@@ -15,15 +15,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from itertools import dropwhile
 from typing import Final
 
-from raftq.client.options import read_options
-from raftq.client.ports import SECOND_US
-from raftq.client.results import QueueSummary
+from raftq import QueueSummary
+from raftq.client.internal.settings import read_options
 from raftq.env import ambient
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.jobs.absorbing import originals_in_batch
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues, check_delay
 from raftq.jobs.sizes import check_call_size
 from raftq.jobs.unique import SentCall, UniqueSender, rules_of
+from raftq.limits import SECOND
 from raftq.task_groups import at_most, together
 
 _CALLS_AT_ONCE: Final = 5_000
@@ -118,7 +118,7 @@ class BulkSend:
             check_delay(call, queue.name, queue.config)
             read_options(
                 self._queues.message_in(queue, call).options,
-                int(ambient.wall_seconds() * SECOND_US),
+                int(ambient.wall_seconds() * SECOND),
             )
         except (InvalidArgument, MessageTooLarge) as error:
             return error

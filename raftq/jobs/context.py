@@ -3,17 +3,16 @@
 from dataclasses import dataclass, field
 from typing import Any
 
+from raftq import BlockingMessage
 from raftq.calls.progress import Progress
-from raftq.client.blocking.message import BlockingMessage
-from raftq.client.options import duration_us
-from raftq.client.ports import SECOND_US
-from raftq.client.variables import ContextAssignment
 from raftq.errors import InvalidArgument
 from raftq.jobs.failure import Failure
 from raftq.jobs.job import Job, PreviousStep
 from raftq.jobs.reporting import ProgressReporter
 from raftq.jobs.running import running_job
-from raftq.text.parsing import Duration
+from raftq.limits import SECOND
+from raftq.text.parsing import Duration, duration_us
+from raftq.variables import ContextAssignment
 from raftq.worker.logs import describe
 
 
@@ -96,7 +95,7 @@ class Retry(Exception):
     """
 
     def __init__(self, delay: Duration, *, count: bool = True) -> None:
-        self.delay = duration_us(delay, "delay") / SECOND_US
+        self.delay = duration_us(delay, "delay") / SECOND
         self.count = count
         super().__init__(self.delay)
 

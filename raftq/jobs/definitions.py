@@ -14,11 +14,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from raftq import MessageStatus
 from raftq.calls.format import PRIORITY_MAX, Call, encode, scoped_dedup_id
 from raftq.calls.log_names import APPLICATION_LOGS, FLOWS_QUEUE
-from raftq.client.options import duration_us, shown
-from raftq.client.ports import SECOND_US
-from raftq.client.results import MessageStatus
 from raftq.endings import REJECTED
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.arguments import CallVerdict, judge_call, misfit_before_call
@@ -32,8 +30,9 @@ from raftq.jobs.core.typed_calls import fill_template, types_digest, write_argum
 from raftq.jobs.core.workload import TaskSchedule
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.value_free import with_value_free
+from raftq.limits import SECOND
 from raftq.reserved_names import APPLICATION_LABEL
-from raftq.text.parsing import Duration
+from raftq.text.parsing import Duration, duration_us, shown
 from raftq.worker import Schedule
 from raftq.worker.loading import signature_of
 
@@ -186,7 +185,7 @@ class TaskDefinition(DeclaredTask):
             **self.timing,
         )
         if self.expires is not None:
-            schedule.expires_us = round(self.expires * SECOND_US)
+            schedule.expires_us = round(self.expires * SECOND)
         return TaskSchedule(self.name, self.queue_name, self.priority, schedule)
 
 
@@ -410,7 +409,7 @@ def expiry_seconds(given: Duration | None) -> float | None:
     micros = duration_us(given, "expires")
     if not micros:
         raise InvalidArgument("expires is above 0 seconds, or None for no expiry")
-    return micros / SECOND_US
+    return micros / SECOND
 
 
 def remote_function(name: str) -> Callable[..., Any]:

@@ -5,7 +5,7 @@ import socket
 from contextlib import suppress
 from typing import Final
 
-from raftq.client.transport.url import DEFAULT_PORT, VARIABLE, Address
+from raftq.client.internal.settings import DEFAULT_PORT, VARIABLE, Address
 from raftq.errors import InvalidArgument
 
 ADDRESSES: Final = tuple(Address("127.0.0.1", DEFAULT_PORT + node) for node in range(3))

@@ -10,14 +10,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack
 from typing import Any, TypeVar
 
-from raftq.client.blocking.message import BlockingMessage
-from raftq.client.consuming.settle import check_nack
-from raftq.client.message import BatchSource, NackOptions, Target
-from raftq.client.ports import SECOND_US
-from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq import BlockingMessage
+from raftq.client.internal.deliveries import BatchSource, NackOptions, Target, check_nack
 from raftq.env import ambient
 from raftq.env.threads import Promise
-from raftq.ids import GroupId, Micros, Offset, Partition, QueueId, SessionId
+from raftq.ids import DEFAULT_SUBSCRIPTION, GroupId, Micros, Offset, Partition, QueueId, SessionId
+from raftq.limits import SECOND
 from raftq.text.parsing import Duration
 from raftq.worker.async_steps import AsyncSteps
 from raftq.worker.control import JobControl, Report
@@ -39,7 +37,7 @@ class RecordedSource(BatchSource):
         self.partition = Partition(0)
         self.delivery = self.delivery_count = delivery_count
         self.failures = failures
-        self.log_time = Micros(int(ambient.wall_seconds() * SECOND_US))
+        self.log_time = Micros(int(ambient.wall_seconds() * SECOND))
         self.suspicion = 0
         self.state = None
 

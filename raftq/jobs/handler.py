@@ -11,13 +11,12 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any, Final
 
+from raftq import BlockingMessage, QueueClient
 from raftq.calls.format import Call, MalformedTask, UnknownTask, decode
 from raftq.calls.ids import JobId
-from raftq.client.api import QueueClient
-from raftq.client.blocking.message import BlockingMessage, Settlement, watching_settlement
-from raftq.client.client import BaseClient
-from raftq.client.message import BaseMessage
-from raftq.client.transport.own_loop import refuse_deadlock
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.requests import BaseClient, router_of
+from raftq.client.internal.threads import Settlement, refuse_deadlock, watching_settlement
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.abandoned import warn_of_abandoned_queues
 from raftq.jobs.absorbing import advise_own_queue
@@ -162,7 +161,7 @@ class JobHandler(SupervisedHandler):
         await warn_of_abandoned_queues(client, settings, self._tasks, work.queue_names)
         self._log_queues()
         self.monitor = ApplicationMonitor(client, settings, work.queue_names)
-        addresses = client._router.url_addresses  # noqa: SLF001
+        addresses = router_of(client).url_addresses
         self._check_blocking = partial(refuse_deadlock, addresses)
         self._notes = NoteWriters(client, settings, work.queue_names, work.schedules)
         await self._notes.show_prefix()

@@ -7,21 +7,20 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Generic, Protocol, TypeVar
 
+from raftq import MessageStatus
 from raftq.calls.aborts import WAIT_SECONDS
 from raftq.calls.error_texts import without_given_up
 from raftq.calls.flows.plan import FlowPlan
 from raftq.calls.format import InFlow
 from raftq.calls.progress import Progress
-from raftq.client.options import duration_us
-from raftq.client.ports import SECOND_US
-from raftq.client.results import MessageStatus
 from raftq.errors import RaftqError
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.outcomes import FinishedJob, result_of
 from raftq.jobs.running import warn_if_waiting_in_task
 from raftq.jobs.values.hints import ANY
-from raftq.text.parsing import Duration
+from raftq.limits import SECOND
+from raftq.text.parsing import Duration, duration_us
 
 Result = TypeVar("Result")
 Result_co = TypeVar("Result_co", covariant=True)
@@ -281,4 +280,4 @@ class PreviousStep:
 
 
 def _seconds(timeout: Duration | None) -> float | None:
-    return None if timeout is None else duration_us(timeout, "timeout") / SECOND_US
+    return None if timeout is None else duration_us(timeout, "timeout") / SECOND

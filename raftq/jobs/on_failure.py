@@ -18,14 +18,13 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from raftq import QueueSummary
 from raftq.backoff import Backoff
 from raftq.calls.format import Call, encode, other_parameters
-from raftq.calls.grants import check_may_send
 from raftq.calls.seen import argument_names
-from raftq.client.client import BaseClient
-from raftq.client.encryption import OVERHEAD_BYTES
-from raftq.client.message import BaseMessage
-from raftq.client.results import QueueSummary
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.settings import OVERHEAD_BYTES
 from raftq.env import ambient
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.jobs.core.arguments import misfit_before_call, misfit_of_order
@@ -38,6 +37,7 @@ from raftq.jobs.values.value_free import describe_without_values
 from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.text.commands import queue_command
 from raftq.text.parsing import parse_size
+from raftq.worker.grants import check_may_send
 from raftq.worker.loading import signature_of
 from raftq.worker.logs import describe, escape, log
 

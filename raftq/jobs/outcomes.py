@@ -13,12 +13,12 @@ from typing import Any, ClassVar, Final, NamedTuple
 import msgspec
 
 from raftq.calls.error_texts import without_given_up
+from raftq import MessageStatus
 from raftq.calls.ids import not_found
 from raftq.calls.job_state import job_state, latest_record, state_of
 from raftq.calls.reading import ATTEMPTS_SPENT
 from raftq.calls.value_limits import NestedTooDeeply, check_values
-from raftq.client.administration.message_status import UNFINISHED as UNFINISHED  # noqa: PLC0414
-from raftq.client.results import MessageStatus
+from raftq.client.internal.results import UNFINISHED as UNFINISHED  # noqa: PLC0414
 from raftq.endings import CANCELLED, DELIVERY_LIMIT
 from raftq.errors import JobFailed, JobNotFound, MessageTooLarge, RaftqError
 from raftq.jobs.values.hints import ANY, TypeHint

@@ -18,8 +18,8 @@ import msgspec
 from msgspec.structs import replace
 
 from raftq.calls.format import Call, MalformedTask, decode, encode
-from raftq.client.client import BaseClient
-from raftq.client.stored import StoredBodies
+from raftq.calls.stored import StoredBodies
+from raftq.client.internal.requests import BaseClient
 from raftq.errors import AccessDenied, InvalidCall, RaftqError
 from raftq.jobs.core.binding import candidate_values
 from raftq.jobs.core.queues import OutgoingCall

@@ -10,9 +10,7 @@ from msgspec.structs import replace
 
 from raftq.calls.format import Call, encode, shortest_body, with_arguments_of
 from raftq.calls.value_limits import NestedTooDeeply, check_values
-from raftq.client.options import Moment, duration_us, parse_timestamp_us, shown
-from raftq.client.ports import SECOND_US
-from raftq.client.producing.encoding import checked_key
+from raftq.client.internal.settings import checked_key
 from raftq.env import ambient
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.queues import OutgoingCall
@@ -22,8 +20,8 @@ from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry, chec
 from raftq.jobs.job import Job, JobBackend
 from raftq.jobs.values.refusals import FLATTEN
 from raftq.jobs.values.value_free import hiding_values, value_free_text, with_value_free
-from raftq.limits import MAX_KEY_BYTES
-from raftq.text.parsing import Duration
+from raftq.limits import MAX_KEY_BYTES, SECOND
+from raftq.text.parsing import Duration, Moment, duration_us, parse_timestamp_us, shown
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -121,10 +119,10 @@ class Task(Generic[Arguments, Result]):
             raise InvalidArgument("give either delay or deliver_at, not both")
         overrides = self._overrides
         if delay is not None:
-            seconds = duration_us(delay, "delay") / SECOND_US
+            seconds = duration_us(delay, "delay") / SECOND
             overrides = overrides._replace(delay=seconds, deliver_at=None)
         if deliver_at is not None:
-            seconds = parse_timestamp_us(deliver_at, "deliver_at") / SECOND_US
+            seconds = parse_timestamp_us(deliver_at, "deliver_at") / SECOND
             overrides = overrides._replace(delay=None, deliver_at=seconds)
         if priority is not None:
             check_priority(priority)

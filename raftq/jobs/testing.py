@@ -14,15 +14,14 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftq.calls.error_texts import as_given_up, is_given_up
+from raftq import MessageStatus
 from raftq.calls.flows.plan import FlowPlan
 from raftq.calls.format import InFlow, decode
 from raftq.calls.ids import JobId, not_found
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.calls.progress import Progress
-from raftq.client.message import NackOptions
-from raftq.client.options import duration_us
-from raftq.client.ports import SECOND_US
-from raftq.client.results import MessageState, MessageStatus
+from raftq.client.internal.deliveries import NackOptions
+from raftq.client.internal.results import MessageState
 from raftq.env import ambient
 from raftq.errors import InvalidArgument, InvalidCall, Timeout
 from raftq.ids import Offset
@@ -62,6 +61,8 @@ from raftq.jobs.outcomes import (
 )
 from raftq.jobs.reporting import ProgressReporter, progress_in
 from raftq.jobs.sizes import check_call_size
+from raftq.limits import SECOND
+from raftq.text.parsing import duration_us
 from raftq.worker.control import is_abort
 from raftq.worker.hooks import Hooks
 from raftq.worker.logs import describe
@@ -239,7 +240,7 @@ class _RecordedJob:
             self.outcome = self._new_outcome().failed("rejected", nack["reason"], trace)
             self._report_failure()
         else:
-            until = ambient.wall_seconds() + duration_us(nack["delay"], "delay") / SECOND_US
+            until = ambient.wall_seconds() + duration_us(nack["delay"], "delay") / SECOND
             self.now = MessageStatus("delayed", "", nack["reason"], deliveries, until)
             if self._failures and until >= self._expires_at and self._task.on_failure is not None:
                 self._report_failure()
@@ -460,7 +461,7 @@ class RecordingBackend:
 
     def _rules(self, queue_name: str) -> QueueRules:
         options = self._tasks.new_queue(self._settings, queue_name)
-        delay = duration_us(options.get("delay") or 0, "delay") / SECOND_US
+        delay = duration_us(options.get("delay") or 0, "delay") / SECOND
         return QueueRules(is_ordered=options.get("ordering") == "key", delay=delay)
 
     def _record(self, outgoing: OutgoingCall) -> _RecordedJob:

@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raftq.calls.format import Call
-from raftq.client.client import BaseClient
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.requests import BaseClient
 from raftq.errors import Conflict
 from raftq.jobs.absorbing import UniqueCallProperties
 from raftq.jobs.core.arguments import judge_call

@@ -30,16 +30,13 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from raftq import MessageStatus, QueueSummary, Receipt
 from raftq.calls.aborts import abort_log
 from raftq.calls.error_texts import UNKNOWN_TASK
 from raftq.calls.format import MalformedTask, decode, encode, scoped_dedup_id
-from raftq.calls.grants import CheckedGrants, NeededGrant
 from raftq.calls.seen import MessageLocation
-from raftq.client.client import BaseClient
-from raftq.client.ports import SECOND_US
-from raftq.client.producing.receipts import Receipt
-from raftq.client.results import MessageStatus, QueueSummary
-from raftq.client.stored import StoredBodies
+from raftq.calls.stored import StoredBodies
+from raftq.client.internal.requests import BaseClient
 from raftq.env import ambient
 from raftq.errors import AccessDenied, Conflict, InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.absorbing import (
@@ -57,8 +54,10 @@ from raftq.jobs.core.queues import OutgoingCall, TaskQueues, is_ordered_by_key
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import TaskDefinition, TaskRegistry
 from raftq.jobs.tokens import TokenHistory, TokenLog, UniqueToken, new_token
+from raftq.limits import SECOND
 from raftq.partial_effects import after_effect
 from raftq.task_groups import together
+from raftq.worker.grants import CheckedGrants, NeededGrant
 
 _RACES_MAX: Final = 3
 """After losing this often to calls with other terms, a sender adds its token without a condition."""
@@ -96,8 +95,8 @@ class _UniqueCall(NamedTuple):
 def rules_of(queue: QueueSummary) -> QueueRules:
     return QueueRules(
         is_ordered=is_ordered_by_key(queue),
-        delay=(queue.config.get("delay_us") or 0) / SECOND_US,
-        message_ttl=(queue.config.get("message_ttl_us") or 0) / SECOND_US,
+        delay=(queue.config.get("delay_us") or 0) / SECOND,
+        message_ttl=(queue.config.get("message_ttl_us") or 0) / SECOND,
     )
 
 

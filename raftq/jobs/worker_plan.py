@@ -6,7 +6,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from raftq.client.results import QueueSummary
+from raftq import QueueSummary
 from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.queues import is_ordered_by_key
 from raftq.jobs.core.settings import Settings

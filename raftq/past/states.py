@@ -14,7 +14,6 @@ fenced, which means out of service and unchanged, until the next group activates
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftq.client.options import Moment, parse_timestamp_us
 from raftq.errors import InvalidArgument, MomentOutOfRange
 from raftq.ids import GroupId, Index, Micros, Partition, QueueId
 from raftq.limits import SECOND
@@ -31,6 +30,7 @@ from raftq.queue.administration.queries import (
     standings,
 )
 from raftq.queue.machine import QueueMachine
+from raftq.text.parsing import Moment, parse_timestamp_us
 
 __all__ = ["STATES", "PartitionThen", "Standing", "queue_at"]
 

@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
+from raftq.calls.waking import MessageWaker
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import KEY_BYTES, Keyring
-from raftq.client.waking import MessageWaker
 from raftq.errors import InvalidArgument, NotInstalled, UnsupportedVersion
 from raftq.host.tuning import DEFAULT_TUNING
 from raftq.limits import FEATURE_LEVEL

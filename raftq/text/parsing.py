@@ -1,22 +1,26 @@
 """Values as people type and save them: durations, sizes, choices, timestamps, paths and text.
 
 The library, the command line and configuration files all parse here. Ambiguous input is refused
-with a message that names the cause; it is never guessed. Callers check ranges.
+with a message that names the cause; it is never guessed. Callers check ranges, except for times in microseconds.
 """
 
 import codecs
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Final
 
 from raftq.errors import InvalidArgument
+from raftq.limits import DELAY_MICROS_MAX, SECOND, TIMESTAMP_MICROS_MAX
 from raftq.text.rates import UNIT_SECONDS
 
 Duration = float | timedelta | str
 """Seconds, a `timedelta`, or text with units such as "500ms", "30s" or "1h30m"."""
+
+Moment = float | datetime
+"""Seconds since 1970, or an aware `datetime`."""
 
 Size = int | str
 """Bytes, or text with a unit such as "10MB" or "1GiB"."""
@@ -242,3 +246,56 @@ def decode_text(data: bytes, name: str) -> str:
             f"{name} is binary, or UTF-16 without a byte order mark; save the file as UTF-8"
         )
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def duration_us(seconds: Duration, name: str, *, high_us: int = DELAY_MICROS_MAX) -> int:
+    """Convert a duration to microseconds. `name` is for the error. Raises: InvalidArgument."""
+    seconds = parse_duration(seconds, name)
+    # Check the range first: infinities and huge numbers cannot be converted.
+    if not 0 <= seconds <= high_us // SECOND:
+        raise InvalidArgument(
+            f"{name} must be 0 to {high_us // SECOND} seconds, not {shown(seconds)}"
+        )
+    return round(seconds * SECOND)
+
+
+def parse_timestamp_us(timestamp: Moment | None, name: str) -> int:
+    """Convert a timestamp to microseconds since 1970. Only None becomes 0. Raises: InvalidArgument."""
+    if timestamp is None:
+        return 0
+    if isinstance(timestamp, datetime):
+        if timestamp.tzinfo is None:
+            raise InvalidArgument(f"{name} needs a time zone: use datetime.now(UTC)")
+        timestamp = timestamp.timestamp()
+    if not isinstance(timestamp, int | float) or not 0 <= timestamp < TIMESTAMP_MICROS_MAX / SECOND:
+        raise InvalidArgument(
+            f"{name} must be a datetime, or seconds since 1970, up to the year 9999, not {shown(timestamp)}"
+        )
+    return max(round(timestamp * SECOND), 1)
+
+
+def text_bytes(text: object, name: str) -> bytes:
+    """Encode text as UTF-8. Raises: InvalidArgument for other types and for lone surrogates."""
+    try:
+        if isinstance(text, str):
+            return text.encode()
+    except UnicodeEncodeError:
+        pass
+    raise InvalidArgument(f"{name} must be Unicode text, not {shown(text)}")
+
+
+def check_names(options: Mapping[str, object], known: type) -> None:
+    """Refuse unknown options, so that a misspelt one is not ignored. Raises: InvalidArgument."""
+    names = known.__annotations__
+    for name in options:
+        if name not in names:
+            raise InvalidArgument(f"there is no option {name!r}; choose from {', '.join(names)}")
+
+
+def shown(value: object) -> str:
+    """Return a short repr of an invalid value, for an error message. Python refuses to print huge integers."""
+    if isinstance(value, int) and abs(value) >> 64:
+        return "a number of more than 64 bits"
+    if type(value) is str or type(value) is bytes:
+        value = value[:100]  # The whole text could take seconds to escape.
+    return f"{value!r:.100}"

@@ -16,12 +16,12 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from raftq.client.blocking.bridge import Bridge
-from raftq.client.ports import SECOND_US
+from raftq.client.internal.threads import Bridge
 from raftq.env.descriptors import open_file_limit
 from raftq.env.network import Address, RealNetwork
 from raftq.env.service_output import dropped_lines
 from raftq.errors import InvalidArgument
+from raftq.limits import SECOND
 from raftq.observability.admin_port import METRICS_TYPE, AdminPort, HttpResponse, health_pages
 from raftq.observability.dropped_lines import DroppedLinesCollector
 from raftq.observability.histogram import BOUNDS_MICROS
@@ -104,10 +104,10 @@ def _ended_metrics(
     durations = HistogramMetricFamily(
         f"raftq_worker_{noun}_seconds", f"Duration of {what}.", labels=labels
     )
-    bounds = [*(str(bound / SECOND_US) for bound in BOUNDS_MICROS), "+Inf"]
+    bounds = [*(str(bound / SECOND) for bound in BOUNDS_MICROS), "+Inf"]
     for values, jobs in by_labels.items():
         for outcome, count in jobs.ended.items():
             ended.add_metric([*values, outcome], count)
         buckets = list(zip(bounds, accumulate(jobs.durations.counts), strict=True))
-        durations.add_metric(values, buckets, jobs.durations.sum_micros / SECOND_US)
+        durations.add_metric(values, buckets, jobs.durations.sum_micros / SECOND)
     return ended, durations

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from raftq.client.results import QueueDescription
+from raftq import QueueDescription
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.federation.queues import FederatedDescription
 

@@ -20,12 +20,18 @@ from functools import partial
 from multiprocessing import spawn
 from typing import Any, Final, Unpack
 
+from raftq import BlockingMessage, Message
 from raftq.client import tracing
-from raftq.client.blocking.bridge import Bridge
-from raftq.client.blocking.message import BlockingMessage, BridgedSettler
-from raftq.client.consuming.confirmations import SettleAttempt, record_losses
-from raftq.client.losses import ENDED
-from raftq.client.message import BaseMessage, BatchSource, Message, NackOptions, Settler
+from raftq.client.internal.deliveries import (
+    ENDED,
+    BaseMessage,
+    BatchSource,
+    NackOptions,
+    SettleAttempt,
+    Settler,
+    record_losses,
+)
+from raftq.client.internal.threads import Bridge, BridgedSettler
 from raftq.env.process import never_finalize, resident_bytes
 from raftq.env.service_output import buffer_output, drain_output, dropped_lines
 from raftq.env.signals import survive_hangup

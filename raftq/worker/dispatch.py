@@ -13,23 +13,25 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Protocol, runtime_checkable
 
+from raftq import Consumer
 from raftq.backoff import Backoff
 from raftq.calls.error_texts import WORKER_DIED, as_given_up
 from raftq.client import tracing
-from raftq.client.consuming.confirmations import record_losses
-from raftq.client.consuming.consumer import Consumer
-from raftq.client.consuming.scheduler import MessageScheduler
-from raftq.client.consuming.settle import check_nack
-from raftq.client.message import BaseMessage, NackOptions
-from raftq.client.options import duration_us
-from raftq.client.ports import SECOND_US
+from raftq.client.internal.deliveries import (
+    BaseMessage,
+    MessageScheduler,
+    NackOptions,
+    check_nack,
+    record_losses,
+)
 from raftq.env import ambient
 from raftq.errors import RaftqError
 from raftq.failures import OVERDUE
 from raftq.federation.polled import PolledParts
-from raftq.limits import BACKOFF_MICROS_MAX
+from raftq.limits import BACKOFF_MICROS_MAX, SECOND
 from raftq.queue_options import OPTIONS
 from raftq.task_groups import cancel_all
+from raftq.text.parsing import duration_us
 from raftq.worker import failures
 from raftq.worker.burst import BurstWaiter
 from raftq.worker.control import JobControl
@@ -341,7 +343,7 @@ class JobDispatcher:
         self.stop()
 
     def _now(self) -> int:
-        return int(self._loop.time() * SECOND_US)
+        return int(self._loop.time() * SECOND)
 
     async def _open(self) -> None:
         await self._runner.open(self._schedule_soon, self._fail)
@@ -432,7 +434,7 @@ class JobDispatcher:
             failures.log_isolation(failures.JobLabel(suspect, job_id=escape(job_id)))
 
     def _start(self, consumer: PolledConsumer, message: BaseMessage) -> None:
-        seconds = self._policy.max_handling_time or consumer.info.max_handling_us / SECOND_US
+        seconds = self._policy.max_handling_time or consumer.info.max_handling_us / SECOND
         confirm = partial(self._confirm, consumer, message) if message.source.suspicion else None
         options = options_of(self._policy.supervised, message)
         time_limit = options.time_limit or seconds or None
@@ -536,7 +538,7 @@ class JobDispatcher:
         jobs.add(outcome, elapsed_us)
         if name := job.name:
             jobs.of_task(name).add(outcome, elapsed_us)
-            log.debug("%s %r: %s after %.3f s", name, job.message, outcome, elapsed_us / SECOND_US)
+            log.debug("%s %r: %s after %.3f s", name, job.message, outcome, elapsed_us / SECOND)
 
     async def _fail_stuck(self, consumer: PolledConsumer, job: DispatchedJob) -> None:
         loss = TimeoutError(job.overdue_reason)
@@ -600,7 +602,7 @@ class JobDispatcher:
         if job.control.is_aborted:  # It is cancelled instead, once it has stopped.
             job.own_nack = how
             return True
-        delay = duration_us(how["delay"], "delay") / SECOND_US
+        delay = duration_us(how["delay"], "delay") / SECOND
         if job.own_nack is None:
             job.own_nack = how
             if _is_fatal(consumer, job, how):
@@ -718,7 +720,7 @@ class JobDispatcher:
     def _delay(self, consumer: PolledConsumer, job: DispatchedJob) -> float:
         """The seconds until the next attempt. With 0, the queue applies its own backoff."""
         policy, own = self._policy, job.options.backoff
-        of_queue = consumer.info.config.get("backoff_us", 0) / SECOND_US
+        of_queue = consumer.info.config.get("backoff_us", 0) / SECOND
         if own is not None:
             backoff = Backoff(first=own, limit=max(policy.max_backoff, own))
         elif policy.backoff is not None:
@@ -743,7 +745,7 @@ def _outcome_without_run(consumer: PolledConsumer, job: DispatchedJob) -> Outcom
         return KilledOutcome.by(loss)
     config = consumer.info.config
     if options.expires and own_expiry(job.message, options, config) <= ambient.wall_seconds():
-        job.report.retry_delay = 1 / SECOND_US  # The queue's timers run before it can return.
+        job.report.retry_delay = 1 / SECOND  # The queue's timers run before it can return.
         return NOT_STARTED
     return None
 
@@ -770,10 +772,10 @@ def _predict_expiry(
 
 def _queue_backoff(consumer: PolledConsumer, job: DispatchedJob) -> float:
     """The longest pause that the queue chooses after this failure; 0 if it has no backoff."""
-    first = consumer.info.config.get("backoff_us", 0) / SECOND_US
+    first = consumer.info.config.get("backoff_us", 0) / SECOND
     if not first:
         return 0.0
-    return Backoff(first=first, limit=BACKOFF_MICROS_MAX / SECOND_US).pause(job.message.failures)
+    return Backoff(first=first, limit=BACKOFF_MICROS_MAX / SECOND).pause(job.message.failures)
 
 
 def _dead_reason(consumer: PolledConsumer, job: DispatchedJob, report: JobReport) -> str:

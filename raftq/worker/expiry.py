@@ -9,9 +9,9 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from raftq.client.message import BaseMessage
-from raftq.client.ports import SECOND_US
+from raftq.client.internal.deliveries import BaseMessage
 from raftq.env.clock import mocked_offset
+from raftq.limits import SECOND
 from raftq.worker.jobs import JobOptions
 
 
@@ -19,18 +19,18 @@ def own_expiry(message: BaseMessage, options: JobOptions, config: Mapping[str, A
     """Return the end of the job's `expires`, in a queue with this configuration."""
     if options.expires is None:
         return math.inf
-    due_at = options.due_at or message.timestamp + config.get("delay_us", 0) / SECOND_US
+    due_at = options.due_at or message.timestamp + config.get("delay_us", 0) / SECOND
     return _unless_delivered_later(message, due_at + options.expires)
 
 
 def expiry(message: BaseMessage, options: JobOptions, config: Mapping[str, Any]) -> float:
     """Return the end of the job's `expires` or of its queue's `message_ttl`, whichever is first."""
     ttl_us = config.get("message_ttl_us") or math.inf
-    ttl_ends_at = (message.source.log_time_us(message.offset) + ttl_us) / SECOND_US
+    ttl_ends_at = (message.source.log_time_us(message.offset) + ttl_us) / SECOND
     return min(own_expiry(message, options, config), _unless_delivered_later(message, ttl_ends_at))
 
 
 def _unless_delivered_later(message: BaseMessage, expires_at: float) -> float:
     """Ignore an expiry that was before the delivery: the job was redriven, or this clock is ahead."""
-    received_at = (message.source.received_us + mocked_offset()) / SECOND_US
+    received_at = (message.source.received_us + mocked_offset()) / SECOND
     return expires_at if received_at < expires_at else math.inf

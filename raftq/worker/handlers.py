@@ -15,9 +15,10 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, TypeVar, Unpack
 
+from raftq import BlockingMessage, Message
 from raftq.client import tracing
-from raftq.client.blocking.message import BlockingMessage, nack_async
-from raftq.client.message import BaseMessage, Message, NackOptions, Settler
+from raftq.client.internal.deliveries import BaseMessage, NackOptions, Settler
+from raftq.client.internal.threads import nack_async
 from raftq.env import ambient
 from raftq.env.process import never_finalize
 from raftq.env.threads import is_patched

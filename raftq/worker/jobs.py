@@ -10,9 +10,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
-from raftq.client.api import QueueClient
-from raftq.client.consuming.scheduler import must_run_alone
-from raftq.client.message import BaseMessage, NackOptions
+from raftq import QueueClient
+from raftq.client.internal.deliveries import BaseMessage, NackOptions, must_run_alone
 from raftq.env.threads import run_on_thread
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks

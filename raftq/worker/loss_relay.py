@@ -6,7 +6,7 @@ a loss by its own clock even if the worker is frozen.
 
 from collections.abc import Callable
 
-from raftq.client.losses import DeliveryOwner, DeliveryState
+from raftq.client.internal.deliveries import DeliveryOwner, DeliveryState
 from raftq.env.clock import RealClock
 from raftq.worker.channel import DeliveryStatus
 

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from raftq.client.consuming.consumer import Consumer
-from raftq.client.message import BaseMessage
+from raftq import Consumer
+from raftq.client.internal.deliveries import BaseMessage
 from raftq.worker.control import JobControl
 from raftq.worker.logs import log
 from raftq.worker.progress import ProgressStore, ProgressWriter

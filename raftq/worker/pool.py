@@ -28,9 +28,12 @@ from typing import Any, Final, Protocol
 
 from raftq.backoff import Backoff
 from raftq.calls.error_texts import HANDLER_DIED
-from raftq.client.consuming.confirmations import record_losses
-from raftq.client.consuming.scheduler import ISOLATION_SECONDS, must_run_alone
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import (
+    ISOLATION_SECONDS,
+    BaseMessage,
+    must_run_alone,
+    record_losses,
+)
 from raftq.env.service_output import count_dropped_by_child
 from raftq.errors import InvalidArgument, StaleReceipt
 from raftq.worker import channel

@@ -13,25 +13,23 @@ from collections.abc import Sequence
 from datetime import UTC
 from typing import Any, Final
 
+from raftq import AsyncClient, QueueSummary, Receipt
 from raftq.backoff import Backoff
-from raftq.calls.grants import check_may_send
-from raftq.client.api import ClientOptions
-from raftq.client.client import AsyncClient, BaseClient
-from raftq.client.consuming.reconnect import Reconnector
-from raftq.client.ports import SECOND_US, Outside, default_outside
-from raftq.client.producing.receipts import Receipt
-from raftq.client.results import QueueSummary
+from raftq.client.internal.deliveries import Reconnector
+from raftq.client.internal.requests import BaseClient, Outside, default_outside
+from raftq.client.internal.settings import ClientOptions
 from raftq.env.clock import mocked_offset
 from raftq.errors import InvalidArgument, QueueFull, RaftqError
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.queues import FederatedQueue
 from raftq.filters import FilterValue
-from raftq.limits import DEFAULT_MESSAGE_BYTES
+from raftq.limits import DEFAULT_MESSAGE_BYTES, SECOND
 from raftq.reserved_names import SCHEDULE_HEADER, SCHEDULED_AT_HEADER
 from raftq.task_groups import together
 from raftq.text.commands import queue_command
 from raftq.wire import operations as ops
+from raftq.worker.grants import check_may_send
 from raftq.worker.logs import escape, log
 from raftq.worker.schedule import Schedule
 from raftq.worker.tick_filter import TickFilterWarning
@@ -40,12 +38,12 @@ from raftq.worker.ticks import PendingTicks
 _SEND_SECONDS: Final = 30.0
 """The client's timeout. A longer one could retry a tick after its id has left the window."""
 
-_CHECK_US: Final = 30 * SECOND_US
+_CHECK_US: Final = 30 * SECOND
 """A long wait reads the cluster's time this often, in case a clock has stepped."""
 
 _RETRY_SECONDS: Final = Backoff(first=0.1, limit=5.0)
-_LOG_EVERY_US: Final = 60 * SECOND_US
-_WRONG_CLOCK_US: Final = 10 * SECOND_US
+_LOG_EVERY_US: Final = 60 * SECOND
+_WRONG_CLOCK_US: Final = 10 * SECOND
 
 
 class _ScheduleClient(AsyncClient):
@@ -183,7 +181,7 @@ class _TickSender:
                 wait_us = self._next(ticks) - self._now()
                 if only_due and wait_us > 0:
                     return None
-                await asyncio.sleep(min(wait_us, _CHECK_US) / SECOND_US)
+                await asyncio.sleep(min(wait_us, _CHECK_US) / SECOND)
 
     def _now(self) -> int:
         return self._clock.wall() + self._offset_us
@@ -205,9 +203,9 @@ class _TickSender:
         now: int = self._clock.wall()
         if self._highest_us is not None:
             now = min(now, self._clock.monotonic() + self._highest_us)
-        if now - tick > window_us - 2 * _SEND_SECONDS * SECOND_US:
+        if now - tick > window_us - 2 * _SEND_SECONDS * SECOND:
             raise InvalidArgument(
-                f"the cluster's clock has fallen back by {(now - self._now()) / SECOND_US:.0f} s, "
+                f"the cluster's clock has fallen back by {(now - self._now()) / SECOND:.0f} s, "
                 "which is too much for the dedup_window; correct the clocks of its nodes"
             )
 
@@ -227,7 +225,7 @@ class _TickSender:
         if min(abs(self._offset_us), abs(self._offset_us - previous)) > _WRONG_CLOCK_US:
             log.warning(
                 "this machine's clock differs from the cluster's by %+.0f s; schedule %r follows the cluster's",
-                -self._offset_us / SECOND_US,
+                -self._offset_us / SECOND,
                 self._schedule.name,
             )
 
@@ -269,14 +267,14 @@ class _TickSender:
         schedule = self._schedule
         time = schedule.local_time(tick)
         # `send` subtracts a test's offset.
-        deliver_at: float | None = (tick + mocked_offset()) / SECOND_US
+        deliver_at: float | None = (tick + mocked_offset()) / SECOND
         delay = ttl = None
         if schedule.expires_us is not None:
-            ttl = (tick + schedule.expires_us - self._now()) / SECOND_US
+            ttl = (tick + schedule.expires_us - self._now()) / SECOND
             if ttl <= 0:
                 log.info("schedule %r: the tick of %s has expired", schedule.name, time.isoformat())
                 # The queue's `on_expiry` applies. The delay keeps it from being ready meanwhile.
-                delay = ttl = 1 / SECOND_US
+                delay = ttl = 1 / SECOND
                 deliver_at = None
         # Workers of different releases must agree on this text.
         dedup_id = f"{schedule.name}@{time.astimezone(UTC).isoformat()}"
@@ -305,7 +303,7 @@ def _check_fit(schedule: Schedule, queue: QueueSummary) -> None:
 def schedule_problem(schedule: Schedule, queue: QueueSummary) -> str | None:
     """Why the queue would refuse a tick, or might deliver it twice."""
     needed = schedule.min_dedup_window
-    if (window := queue.config.get("dedup_window_us", 0) / SECOND_US) < needed:
+    if (window := queue.config.get("dedup_window_us", 0) / SECOND) < needed:
         return (
             f"has a dedup_window of {window:g} s, and needs at least {needed} s: more than catch_up "
             f"plus 5 minutes for clocks and retries. Run "

@@ -2,9 +2,8 @@
 
 from typing import Final, NamedTuple, Self
 
-from raftq.client.options import shown
 from raftq.errors import InvalidArgument
-from raftq.text.parsing import Size, parse_size
+from raftq.text.parsing import Size, parse_size, shown
 
 _MIB: Final = 2**20
 

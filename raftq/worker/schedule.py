@@ -4,18 +4,15 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, tzinfo
 from typing import Any, Final
 
-from raftq.calls.timing import Timing, micros_of
-from raftq.client.options import duration_us, read_options, shown
-from raftq.client.ports import SECOND_US
-from raftq.client.producing.encoding import checked_headers, checked_key
-from raftq.client.producing.receipts import Receipt
-from raftq.client.results import QueueSummary
+from raftq import QueueSummary, Receipt
+from raftq.client.internal.settings import checked_headers, checked_key, read_options
 from raftq.errors import InvalidArgument
-from raftq.limits import DEDUP_MICROS_MAX
-from raftq.text.parsing import Duration
+from raftq.limits import DEDUP_MICROS_MAX, SECOND
+from raftq.text.parsing import Duration, duration_us, shown
 from raftq.wire.control import check_queue_name
+from raftq.worker.timing import Timing, micros_of
 
-TOLERANCE_US: Final = 300 * SECOND_US
+TOLERANCE_US: Final = 300 * SECOND
 """What a `dedup_window` needs beyond `catch_up`: a minute of retries, a minute for a send in flight,
 and three minutes for differences between clocks.
 """
@@ -70,11 +67,11 @@ class Schedule:
             check_queue_name(queue)
             self.headers = _message_headers(body, key, headers, priority)
             self.timing = Timing(cron, every, timezone)
-            longest_us = DEDUP_MICROS_MAX - TOLERANCE_US - SECOND_US
+            longest_us = DEDUP_MICROS_MAX - TOLERANCE_US - SECOND
             self.catch_up_us = duration_us(catch_up, "catch_up", high_us=longest_us)
         except InvalidArgument as error:
             raise type(error)(f"schedule {name!r}: {error}") from None
-        self.min_dedup_window = (self.catch_up_us + TOLERANCE_US) // SECOND_US + 1
+        self.min_dedup_window = (self.catch_up_us + TOLERANCE_US) // SECOND + 1
         self.has_key_per_tick = False
         """Internal: without `key`, a tick's dedup id is also its key, and selects the same partition."""
         self.expires_us: int | None = None

@@ -6,10 +6,10 @@ This is pure logic; `recurring.py` sends. Times are microseconds since 1970.
 from bisect import bisect_left
 from typing import Final
 
-from raftq.client.ports import SECOND_US
+from raftq.limits import SECOND
 from raftq.worker.schedule import Schedule
 
-_RETRY_US_MIN: Final = 60 * SECOND_US
+_RETRY_US_MIN: Final = 60 * SECOND
 """Even without `catch_up`, a tick outlasts a failover."""
 _RANGES_MAX: Final = 1_000
 

@@ -7,19 +7,11 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, Unpack
 
-from raftq.client.api import ClientOptions, QueueClient
-from raftq.client.blocking.bridge import Bridge, new_bridge
-from raftq.client.blocking.message import BlockingMessage, BridgedSettler
-from raftq.client.client import BaseClient
-from raftq.client.consuming.new_subscription import describe_new, is_missing
-from raftq.client.consuming.prefetch import DEFAULT_PREFETCH
-from raftq.client.consuming.receive import Receiver
-from raftq.client.lifetime import announce_outages
-from raftq.client.message import Message, Settler, WrapSettler
-from raftq.client.options import duration_us, shown
-from raftq.client.ports import SECOND_US
-from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.client.transport.queue_info import QueueInfo
+from raftq import BlockingMessage, Message, QueueClient
+from raftq.client.internal.deliveries import DEFAULT_PREFETCH, Receiver, Settler, WrapSettler
+from raftq.client.internal.requests import BaseClient, QueueInfo, announce_outages
+from raftq.client.internal.settings import ClientOptions
+from raftq.client.internal.threads import Bridge, BridgedSettler, new_bridge
 from raftq.env.network import parse_address
 from raftq.env.service_manager import ServiceManager
 from raftq.errors import InvalidArgument, RaftqError
@@ -27,10 +19,11 @@ from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
 from raftq.federation.polled import WorkerClient
 from raftq.filters import Filter, encode_filter
-from raftq.limits import BACKOFF_MICROS_MAX
+from raftq.ids import DEFAULT_SUBSCRIPTION
+from raftq.limits import BACKOFF_MICROS_MAX, SECOND
 from raftq.platforms import require_posix
 from raftq.task_groups import cancel_all, together
-from raftq.text.parsing import Duration, Size
+from raftq.text.parsing import Duration, Size, duration_us, shown
 from raftq.worker.burst import BurstWaiter
 from raftq.worker.dispatch import (
     DispatchOptions,
@@ -55,6 +48,7 @@ from raftq.worker.jobs import SupervisedHandler, WorkerFacts, allows_async_middl
 from raftq.worker.loading import check_handler, is_async
 from raftq.worker.logs import log
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, suits_main_thread
+from raftq.worker.new_subscription import describe_new, is_missing
 from raftq.worker.notifying import WorkerNotifier
 from raftq.worker.pool import ProcessPool
 from raftq.worker.process import pickled, setup_for
@@ -546,4 +540,4 @@ def _queue_names(queue: str | Sequence[str]) -> list[str]:
 
 
 def _seconds(value: Duration, name: str) -> float:
-    return duration_us(value, name, high_us=BACKOFF_MICROS_MAX) / SECOND_US
+    return duration_us(value, name, high_us=BACKOFF_MICROS_MAX) / SECOND

@@ -88,6 +88,11 @@ FORBIDDEN = {
     "raftq.server.stats.node_stats": ["raftq.server.controller.leader_balance"],
     "raftq.server.controller.reconcile": ["raftq.server.admin.queues"],
     "raftq.host.repair.fetch": ["raftq.host.group"],
+    "raftq.jobs.task": ["raftq.client.transport.routing"],
+    "raftq.calls.scan": ["raftq.client.results"],
+    "raftq.worker.pool": ["raftq.client.consuming.scheduler", "raftq.calls.format"],
+    "raftq.gateway.app": ["raftq.client.partitions"],
+    "raftq.contrib.kombu.channel": ["raftq.client.message"],
 }
 ALLOWED = {
     "raftq.queue.machine": ["raftq.machine", "raftq.batch", "raftq.errors", "raftq.ids"],
@@ -108,6 +113,7 @@ ALLOWED = {
     "raftq.sim.run": ["raftq.server", "raftq.client", "raftq.raft", "raftq.env", "random"],
     "raftq.cli.main": ["raftq", "raftq.embedded", "raftq.sim", "raftq.spark", "raftq.past"],
     "raftq": ["raftq.client", "raftq.errors"],
+    "raftq.jobs.task": ["raftq", "raftq.client.internal.requests"],
 }
 
 

@@ -140,7 +140,7 @@ def test_unsubscribe_counts_what_it_drops(node, admin):
 
 
 def test_receive_and_a_worker_say_when_they_create_a_subscription(node, admin, caplog, monkeypatch):
-    monkeypatch.setattr("raftq.client.consuming.new_subscription._LOOK_SECONDS", 600)
+    monkeypatch.setattr("raftq.worker.new_subscription._LOOK_SECONDS", 600)
     create_topic(admin, "events")
     for _ in range(2):
         Worker(print, "events", url=node.url, subscription="typo", burst=True).run()

@@ -6,9 +6,8 @@ from support.recovery_world import Disaster
 
 from raftq import AsyncClient
 from raftq.client.message import Message
-from raftq.client.reading import pages
 from raftq.client.reading.partition import UnpackSettings
-from raftq.contrib.eventsourcing import RaftqAggregateRecorder, heads
+from raftq.contrib.eventsourcing import RaftqAggregateRecorder, heads, pages
 
 LOG = "shop.events"
 

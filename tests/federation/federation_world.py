@@ -11,7 +11,7 @@ from support import waiting
 from xxhash import xxh3_64_intdigest
 
 from raftq import AsyncFederatedClient
-from raftq.client.transport.cluster_link import dial
+from raftq.embedded.cluster_link import dial
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.comparison import MirrorComparison
 from raftq.federation.mirrors.mirror import producer_name

@@ -13,11 +13,10 @@ from dashboard_support import LOGIN, MARKUP, Visitor, words
 from gateway_support import Site, attributes_of, bodies, create, receive, send, until
 
 import raftq
-from raftq.client import browse
 from raftq.client.encryption import Keyring
 from raftq.env.entropy import RealEntropy
 from raftq.gateway.settings import Settings
-from raftq.gateway.ui import pages, single_redrive
+from raftq.gateway.ui import browse, pages, single_redrive
 from raftq.gateway.ui.routes import Dashboard
 from raftq.jobs import Jobs
 from raftq.queue.administration import details

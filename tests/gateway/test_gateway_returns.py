@@ -8,9 +8,9 @@ from gateway_world import now, run
 from raftq.batch.returned import marker_for
 from raftq.calls.format import Call, encode
 from raftq.calls.job_actions import RetryOrCancel
+from raftq.calls.returning import copies_of
 from raftq.calls.scan import JobSelection
 from raftq.client.consuming.receive import Receiver
-from raftq.client.returning import copies_of
 from raftq.reserved_names import FOREIGN_HEADER, RETURNED_HEADER
 
 TIME_US = 1_800_000_000_123_457

@@ -8,9 +8,9 @@ from gateway_world import TIMEOUT, now, run
 
 from raftq.client.consuming.leases import LeaseSource
 from raftq.client.producing.outgoing import OutgoingBatch
-from raftq.client.sharing import LINGER_SECONDS
 from raftq.errors import AccessDenied, InvalidArgument, Timeout
 from raftq.placement.partitioner import partition_for
+from raftq.sharing import LINGER_SECONDS
 from raftq.task_groups import together
 
 pytestmark = pytest.mark.simulation

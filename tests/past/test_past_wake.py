@@ -6,7 +6,7 @@ import pytest
 from support.replication import replicated
 
 from raftq import AsyncClient
-from raftq.client.waking import MessageWaker
+from raftq.calls.waking import MessageWaker
 from raftq.embedded import Cluster
 from raftq.past.files import Files
 from raftq.past.lives import history

@@ -8,7 +8,7 @@ from support.secured_world import SecuredWorld
 from support.server_world import ServerCluster
 
 import raftq
-from raftq.client.waiting import WAIT_SECONDS, MessageWaits
+from raftq.jobs.waiting import WAIT_SECONDS, MessageWaits
 from raftq.limits import LAZY_ACK_MICROS, SECOND
 from raftq.raft import replication
 from raftq.raft.core import APPLY_ENTRIES

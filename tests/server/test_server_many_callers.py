@@ -11,8 +11,8 @@ from raftq.client.consuming import receive
 from raftq.client.transport import credit, overflow, stream_quotas
 from raftq.client.transport.connection import Connection
 from raftq.client.transport.wait_queue import TimedSemaphore, WaitQueue
-from raftq.client.waiting import MessageWaits
 from raftq.errors import Busy, InvalidArgument, RaftqError
+from raftq.jobs.waiting import MessageWaits
 from raftq.task_groups import cancel_all
 from raftq.wire import connection as wire
 

@@ -10,7 +10,7 @@ from support.server_moves import call, cancel, finished, groups_of, held_at_fenc
 from support.server_world import ServerCluster
 
 from raftq import AsyncClient
-from raftq.client.waking import MessageWaker
+from raftq.calls.waking import MessageWaker
 from raftq.embedded.metrics import metrics_page
 from raftq.errors import Busy, Throttled
 from raftq.placement.partitioner import partition_for

@@ -24,8 +24,8 @@ from raftq import AsyncClient, batch
 from raftq.backup.cluster import ClusterRequests
 from raftq.backup.create import create
 from raftq.backup.restore import restore
+from raftq.calls.waking import MessageWaker
 from raftq.client.message_walk import MessageWalker
-from raftq.client.waking import MessageWaker
 from raftq.errors import TransactionAborted
 from raftq.limits import FEATURE_LEVEL
 from raftq.metadata import commands, encode

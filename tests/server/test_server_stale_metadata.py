@@ -6,8 +6,8 @@ import pickle
 import pytest
 from support.server_world import CLIENT_PORT, NAMES, ServerCluster
 
+from raftq.calls.queue_lookup import may_exist
 from raftq.client.client import AsyncClient
-from raftq.client.queue_lookup import may_exist
 from raftq.client.results import Listing, require_complete
 from raftq.client.transport.routing import Router
 from raftq.errors import AccessDenied, NoQuorum, QueueNotFound, RaftqError

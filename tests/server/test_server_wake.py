@@ -9,7 +9,7 @@ from support.standby_world import Sites, sync
 
 from raftq.calls.format import Call, encode
 from raftq.calls.run_now import RunNow
-from raftq.client.waking import MessageWaker
+from raftq.calls.waking import MessageWaker
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.limits import DELAY_MICROS_MAX, LOG_LEVEL, SECOND
 

@@ -25,10 +25,9 @@ from support.waiting import until_async
 
 from raftq.backup.create import create
 from raftq.backup.restore import restore
-from raftq.client.browse import FINISHED, MessageBrowser, SearchPosition
+from raftq.calls.stored import read_stored
 from raftq.client.reading.absent import OffsetSet
 from raftq.client.reading.requests import QueueReads
-from raftq.client.stored import read_stored
 from raftq.client.transport.routing import Router
 from raftq.errors import (
     Conflict,
@@ -40,6 +39,7 @@ from raftq.errors import (
 )
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
+from raftq.gateway.ui.browse import FINISHED, MessageBrowser, SearchPosition
 from raftq.limits import MAX_CURSORS
 from raftq.partition_copy import PartitionCopy
 from raftq.queue.administration.skipped import markers

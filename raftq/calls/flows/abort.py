@@ -18,6 +18,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from raftq import MessageStatus, Receipt
 from raftq.backoff import Backoff
 from raftq.calls.aborts import AbortState, abort, abort_log, grants_to_abort
 from raftq.calls.flows.journal import FlowJournal
@@ -32,16 +33,14 @@ from raftq.calls.flows.members import (
 )
 from raftq.calls.flows.plan import FlowPlan
 from raftq.calls.flows.state import Aborted
-from raftq.calls.grants import NeededGrant, require_grants
 from raftq.calls.job_logs import JobRef
-from raftq.client.administration.message_status import UNFINISHED
-from raftq.client.producing.receipts import Receipt
-from raftq.client.results import MessageStatus
-from raftq.client.stored import read_stored
+from raftq.calls.stored import read_stored
+from raftq.client.internal.results import UNFINISHED
 from raftq.endings import CANCELLED
 from raftq.errors import AccessDenied, Conflict, QueueNotFound, RaftqError
 from raftq.partial_effects import after_effect
 from raftq.task_groups import at_most
+from raftq.worker.grants import NeededGrant, require_grants
 
 _LOOK_SECONDS: Final = Backoff(first=0.02, limit=0.25)
 _ABORTS_AT_ONCE: Final = 32

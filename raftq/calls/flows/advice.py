@@ -4,21 +4,20 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from raftq import AsyncClient
 from raftq.calls.finding import JobFinder
 from raftq.calls.flow_queues import holds_flows
 from raftq.calls.forwarded import DeadLetterOrigin
-from raftq.calls.grants import current_user
 from raftq.calls.ids import JobId
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.calls.ownership import OwnerLookup
 from raftq.calls.reading import flows_in
 from raftq.calls.seen import WAITING
-from raftq.client.client import AsyncClient
 from raftq.client.message_walk import MessageStateRange, MessageWalker
-from raftq.client.options import OFFSET_MAX
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import JobNotFound, RaftqError
-from raftq.limits import MIB
+from raftq.ids import DEFAULT_SUBSCRIPTION
+from raftq.limits import MIB, OFFSET_MAX
+from raftq.worker.grants import current_user
 
 _LOOKED_UP_MAX: Final = 20
 """Each flow costs several requests, and one retry can reach the jobs of thousands."""

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple, Self
 
 import msgspec
 
+from raftq import QueueSummary
 from raftq.calls.decoding import check_value_count
 from raftq.calls.flows.plan import CALLS_MAX
 from raftq.calls.flows.state import FlowState, JournalRecord, Sent, Succeeded
@@ -27,12 +28,10 @@ from raftq.calls.job_logs import ApplicationInfo, find_application, lend_key
 from raftq.calls.log_names import JOURNAL_LOG
 from raftq.calls.own_queues import OwnQueues
 from raftq.client import tracing
-from raftq.client.client import BaseClient
-from raftq.client.message import BaseMessage
-from raftq.client.ports import SECOND_US
-from raftq.client.results import QueueSummary
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.requests import BaseClient, router_of
 from raftq.errors import Conflict, InvalidArgument
-from raftq.limits import KIB
+from raftq.limits import KIB, SECOND
 
 _DEFERRED_BYTES_MAX: Final = 64 * KIB
 """More would take up the memory of a worker with many flows, and could make an append too large."""
@@ -180,12 +179,12 @@ def decode_record(message: BaseMessage) -> JournalRecord:
 
 def now(client: BaseClient[Any]) -> float:
     """Return this machine's time, in seconds since 1970."""
-    return client._router.outside.clock.wall() / SECOND_US  # noqa: SLF001 - the simulator replaces it.
+    return router_of(client).outside.clock.wall() / SECOND
 
 
 def stored_at(message: BaseMessage) -> float:
     """Return when a record was appended, by the cluster's clock."""
-    return message.source.log_time_us(message.offset) / SECOND_US
+    return message.source.log_time_us(message.offset) / SECOND
 
 
 def records_key(key: bytes) -> bytes:

@@ -17,25 +17,23 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from raftq import MessageStatus, Receipt
 from raftq.calls.flows.journal import FlowJournal
 from raftq.calls.flows.plan import FlowPlan, PlannedCall
 from raftq.calls.flows.state import MemberReceipts, OpenIntent, Sent
 from raftq.calls.format import Call
-from raftq.calls.grants import current_user
 from raftq.calls.ids import JobId
 from raftq.calls.reading import call_in
 from raftq.calls.seen import MessageLocation
-from raftq.client.administration.message_status import UNKNOWN
-from raftq.client.client import BaseClient
+from raftq.calls.stored import StoredBodies
+from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.results import UNKNOWN
 from raftq.client.message_walk import MessageWalker
-from raftq.client.options import OFFSET_MAX
-from raftq.client.producing.receipts import Receipt
-from raftq.client.results import MessageStatus
-from raftq.client.stored import StoredBodies
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.errors import AccessDenied, InvalidQueueName, QueueNotFound
-from raftq.limits import MAX_PARTITIONS
+from raftq.limits import MAX_PARTITIONS, OFFSET_MAX
 from raftq.reserved_names import APPLICATION_LABEL
+from raftq.worker.grants import current_user
 
 _SEND_SECONDS: Final = 120.0
 """Calls are looked for within this time of their intent. It allows for a slow send, and for the nodes' clocks."""

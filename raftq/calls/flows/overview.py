@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
+from raftq import MessageStatus
 from raftq.calls.flows.journal import FlowJournal
 from raftq.calls.flows.members import members_of, statuses_of
 from raftq.calls.flows.plan import FlowPlan, NewerPlan, decode_plan, is_flow
@@ -19,9 +20,8 @@ from raftq.calls.ids import JobId
 from raftq.calls.job_state import state_of
 from raftq.calls.progress import Progress
 from raftq.calls.seen import SeenJob, arguments_text
-from raftq.client.administration.message_status import UNFINISHED
-from raftq.client.client import BaseClient
-from raftq.client.results import MessageStatus
+from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.results import UNFINISHED
 from raftq.endings import CANCELLED
 from raftq.errors import QueueNotFound
 from raftq.text.plurals import counted

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from raftq import AsyncClient, Receipt
 from raftq.calls.finding import JobFinder
 from raftq.calls.flows.journal import FlowJournal
 from raftq.calls.flows.members import (
@@ -26,16 +27,14 @@ from raftq.calls.flows.plan import NewerPlan, decode_plan
 from raftq.calls.flows.state import MemberReceipts, Retried
 from raftq.calls.format import MalformedTask
 from raftq.calls.forwarded import grants_to_return
-from raftq.calls.grants import NeededGrant
 from raftq.calls.ids import JobId
 from raftq.calls.scan import JobScan
 from raftq.calls.seen import MessageLocation, SeenJob
-from raftq.client.administration.message_status import UNFINISHED
-from raftq.client.client import AsyncClient
-from raftq.client.producing.receipts import Receipt
-from raftq.client.results import DEFAULT_SUBSCRIPTION, require_complete
+from raftq.client.internal.results import UNFINISHED, require_complete
 from raftq.endings import FORMER_DEAD_LETTERS, FORWARDED
 from raftq.errors import Conflict, JobNotFound
+from raftq.ids import DEFAULT_SUBSCRIPTION
+from raftq.worker.grants import NeededGrant
 
 RetryJobs = Callable[[Sequence[SeenJob]], Awaitable[dict[JobId, JobId]]]
 """Retries dead jobs, and returns the new ids of those that have returned from a dead-letter queue."""

@@ -17,8 +17,8 @@ from typing import NamedTuple, Self
 
 import msgspec
 
-from raftq.client.producing.outgoing import SentBatch
-from raftq.client.producing.receipts import Receipt, receipt_at
+from raftq import Receipt
+from raftq.client.internal.sending import SentBatch, receipt_at
 
 
 class MemberReceipts(msgspec.Struct, frozen=True):

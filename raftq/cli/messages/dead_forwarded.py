@@ -10,7 +10,6 @@ import typer
 
 from raftq.calls.flows.advice import FlowAdvice, advise_on_flows
 from raftq.calls.forwarded import DeadLetterOrigin, SubscriptionReturn, grants_to_return
-from raftq.calls.grants import NeededGrant, require_grants
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
@@ -31,6 +30,7 @@ from raftq.endings import DEAD_LETTER_REASONS
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.partial_effects import after_effect
 from raftq.text.plurals import counted
+from raftq.worker.grants import NeededGrant, require_grants
 
 
 class ForwardingAdvice(NamedTuple):

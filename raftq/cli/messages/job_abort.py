@@ -15,9 +15,9 @@ from raftq.cli.framework.output import print_result
 from raftq.cli.framework.suggestions import suggested
 from raftq.cli.messages.job_options import QueueOption
 from raftq.client.client import AsyncClient
-from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.task_groups import together
+from raftq.text.parsing import duration_us
 
 
 def abort(

@@ -21,8 +21,8 @@ from raftq.cli.messages.job_options import (
     suggest_task,
 )
 from raftq.client.client import AsyncClient
-from raftq.client.level_notice import level_notice
 from raftq.errors import RaftqError
+from raftq.text.level_notice import level_notice
 from raftq.text.plurals import counted
 
 _NAMED_MAX: Final = 20

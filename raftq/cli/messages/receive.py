@@ -29,13 +29,13 @@ from raftq.cli.framework.output import (
     printing_client_warnings,
 )
 from raftq.client.client import AsyncClient
-from raftq.client.consuming.new_subscription import describe_new, is_missing
 from raftq.client.consuming.reader import Reader
-from raftq.client.filter_text import parse_filter_flags
 from raftq.client.message import BaseMessage, Message
 from raftq.client.options import Start
 from raftq.filters import Filter
+from raftq.filters.text import parse_filter_flags
 from raftq.text.plurals import counted
+from raftq.worker.new_subscription import describe_new, is_missing
 
 COMMIT_MESSAGES = 1_000
 """`tail --cursor` commits its position after this many messages, the most that a crash makes it print again."""

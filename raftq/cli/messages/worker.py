@@ -27,11 +27,11 @@ from raftq.cli.framework.options import (
     SubscriptionOption,
 )
 from raftq.cli.framework.output import print_json, print_text
-from raftq.client.filter_text import parse_filter_flags
 from raftq.env.service_manager import ServiceManager
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import survive_hangup
 from raftq.errors import InvalidArgument
+from raftq.filters.text import parse_filter_flags
 from raftq.journal import prioritize_unhandled
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats

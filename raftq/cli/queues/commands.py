@@ -39,7 +39,6 @@ from raftq.cli.queues import (
 )
 from raftq.cli.queues.queue_options import CREATE_FLAGS, UPDATE_FLAGS, given
 from raftq.client.client import AsyncClient
-from raftq.client.filter_text import filter_as_json, filter_as_text
 from raftq.client.results import (
     POSSIBLY_INCOMPLETE,
     Outlook,
@@ -49,6 +48,7 @@ from raftq.client.results import (
     is_possibly_incomplete,
 )
 from raftq.errors import QueueExists, QueueNotEmpty
+from raftq.filters.text import filter_as_json, filter_as_text
 from raftq.limits import MAX_INDEXED_KEYS
 from raftq.queue_options import DEFAULTS, FILTERS_KEY
 from raftq.text.commands import queue_command

@@ -15,7 +15,8 @@ from raftq.cli.framework.output import print_json
 from raftq.cli.framework.tables import print_table
 from raftq.client.administration.positions import NamedMessage
 from raftq.client.client import AsyncClient
-from raftq.client.results import DEFAULT_SUBSCRIPTION, MessageStatus
+from raftq.client.results import MessageStatus
+from raftq.ids import DEFAULT_SUBSCRIPTION
 
 
 def status(

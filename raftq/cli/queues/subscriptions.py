@@ -27,10 +27,10 @@ from raftq.cli.framework.output import (
 from raftq.cli.framework.tables import print_table
 from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.client import AsyncClient
-from raftq.client.filter_text import filter_as_json, filter_as_text, parse_filter_flags
 from raftq.client.results import SubscriptionCounts
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.filters import Filter, decode_filter
+from raftq.filters.text import filter_as_json, filter_as_text, parse_filter_flags
 from raftq.text.plurals import counted
 
 SubscriptionArgument = Annotated[

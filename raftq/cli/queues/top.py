@@ -21,9 +21,9 @@ from raftq.cli.framework.output import escape_controls, iso, print_json
 from raftq.cli.framework.tables import console
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
-from raftq.client.filter_text import filter_as_json
 from raftq.client.results import is_possibly_incomplete
 from raftq.errors import RaftqError
+from raftq.filters.text import filter_as_json
 from raftq.wire import operations as ops
 
 INTERVAL_SECONDS_MIN: Final = 0.1

@@ -38,7 +38,6 @@ from raftq.client.administration.unread import check_read
 from raftq.client.arguments import own_argument
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
-from raftq.client.filter_text import mistaken_patterns
 from raftq.client.options import (
     QueueOptions,
     Start,
@@ -49,7 +48,6 @@ from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.reading.by_key import KeyDeletion
 from raftq.client.results import (
-    DEFAULT_SUBSCRIPTION,
     DeadLetter,
     DeletedData,
     KeyBacklog,
@@ -79,6 +77,8 @@ from raftq.errors import (
     RaftqError,
 )
 from raftq.filters import Filter, decode_filter
+from raftq.filters.text import mistaken_patterns
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.partial_effects import after_effect
 from raftq.queue_options import OPTIONS
 from raftq.reserved_names import node_only_prefix

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, replace
 from raftq.batch import HeaderValue
 from raftq.client.compat.pickles import added_fields
 from raftq.client.ports import SECOND_US
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.filters import decode_filter
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.wire import operations as ops
 
 

@@ -2,11 +2,11 @@
 
 import logging
 
-from raftq.client.options import Start, duration_us, read_start
+from raftq.client.options import Start, read_start
 from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument
 from raftq.filters import Filter, describe_filter, encode_filter
-from raftq.text.parsing import Duration
+from raftq.text.parsing import Duration, duration_us
 from raftq.wire import operations as ops
 from raftq.wire.control import check_subscription
 from raftq.wire.operations.queues import check_filtered

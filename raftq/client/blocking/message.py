@@ -11,8 +11,8 @@ from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.wrappers import documented_by
 from raftq.client.consuming.settle import SettlerProxy
 from raftq.client.message import BaseMessage, Message, NackOptions, Settler
-from raftq.client.variables import ContextAssignment
 from raftq.text.parsing import Duration
+from raftq.variables import ContextAssignment
 
 
 @dataclass(slots=True)

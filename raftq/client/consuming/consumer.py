@@ -56,7 +56,7 @@ from raftq.client.consuming.suspects import SuspectGate
 from raftq.client.consuming.thread_acks import ThreadAcks
 from raftq.client.message import AnyMessage, BaseMessage, NackOptions, Settler
 from raftq.client.open_objects import OpenObjects
-from raftq.client.options import duration_us, shown, visibility_us
+from raftq.client.options import visibility_us
 from raftq.client.ports import SECOND_US, Outside
 from raftq.client.transport.misuse import wrong_loop_error
 from raftq.client.transport.queue_info import QueueInfo
@@ -66,7 +66,7 @@ from raftq.failures import OVERDUE
 from raftq.limits import MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
 from raftq.redaction import printable
 from raftq.task_groups import cancel_all
-from raftq.text.parsing import Duration, Size, parse_size
+from raftq.text.parsing import Duration, Size, duration_us, parse_size, shown
 from raftq.text.plurals import counted
 from raftq.wire.requests import NACK
 

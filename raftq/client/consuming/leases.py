@@ -24,9 +24,7 @@ from raftq.client.consuming.receive import (
 from raftq.client.consuming.settle import error_about
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import BaseMessage
-from raftq.client.options import duration_us, text_bytes
 from raftq.client.ports import SECOND_US
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.credit import ReceiveCredit
 from raftq.client.transport.kept_leases import LeaseRequest
 from raftq.client.transport.retry import RetryDeadline
@@ -34,12 +32,12 @@ from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, Sessions
 from raftq.env import Entropy
 from raftq.errors import InvalidArgument, NoQuorum, QueueNotFound, RaftqError
-from raftq.ids import GroupId, SessionId
+from raftq.ids import DEFAULT_SUBSCRIPTION, GroupId, SessionId
 from raftq.limits import MAX_LEASES, VISIBILITY_MICROS_MAX
 from raftq.outcomes import combined
 from raftq.partial_effects import after_effect
 from raftq.task_groups import together
-from raftq.text.parsing import Duration
+from raftq.text.parsing import Duration, duration_us, text_bytes
 from raftq.wire import leases, requests
 from raftq.wire import operations as ops
 from raftq.wire.errors import Moved

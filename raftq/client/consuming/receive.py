@@ -47,7 +47,6 @@ from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import AnyMessage, Settler, Target, delivered_messages
 from raftq.client.ports import SECOND_US
 from raftq.client.reading.requests import QueueReads
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.credit import ReceiveCredit
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline, pause_before
@@ -62,7 +61,7 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
-from raftq.ids import GroupId, Offset, Partition, SessionId
+from raftq.ids import DEFAULT_SUBSCRIPTION, GroupId, Offset, Partition, SessionId
 from raftq.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_MICROS
 from raftq.text.parsing import Duration, parse_duration
 from raftq.wire import operations as ops

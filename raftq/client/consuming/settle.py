@@ -17,7 +17,6 @@ from raftq.client.message import (
     SinglesSource,
     Target,
 )
-from raftq.client.options import duration_us
 from raftq.client.ports import Outside
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.session import Sessions
@@ -32,7 +31,7 @@ from raftq.limits import (
 )
 from raftq.outcomes import combined
 from raftq.task_groups import together
-from raftq.text.parsing import Duration
+from raftq.text.parsing import Duration, duration_us
 from raftq.text.plurals import counted
 from raftq.wire.requests import ACK, EXTEND, NACK, SettleItem
 

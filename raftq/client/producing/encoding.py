@@ -19,11 +19,11 @@ from raftq.client.options import (
     each_key,
     read_many_options,
     read_options,
-    shown,
 )
 from raftq.env import Clock
 from raftq.errors import InvalidArgument, MessageTooLarge
 from raftq.limits import MAX_KEY_BYTES, MAX_MESSAGE_BYTES
+from raftq.text.parsing import shown
 
 
 class Envelope:

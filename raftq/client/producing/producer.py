@@ -29,12 +29,7 @@ from raftq.client import tracing
 from raftq.client.encryption import Seal
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.open_objects import OpenObjects
-from raftq.client.options import (
-    ManyOptions,
-    MessageOptions,
-    SharedOptions,
-    text_bytes,
-)
+from raftq.client.options import ManyOptions, MessageOptions, SharedOptions
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.direct import DirectProducer
 from raftq.client.producing.encoding import (
@@ -70,7 +65,7 @@ from raftq.errors import (
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import PRODUCER_WINDOW
 from raftq.placement.partitioner import partition_for
-from raftq.text.parsing import Duration, parse_duration
+from raftq.text.parsing import Duration, parse_duration, text_bytes
 
 DEFAULT_WINDOW: Final = 16
 WINDOW_MAX: Final = PRODUCER_WINDOW // 2

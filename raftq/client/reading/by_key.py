@@ -21,7 +21,6 @@ from typing import Generic, TypeVar
 from raftq.batch import Batch, key_hash
 from raftq.client.compat import older_nodes
 from raftq.client.message import AnyMessage, BatchSource, messages_of
-from raftq.client.options import OFFSET_MAX, shown
 from raftq.client.reading.budget import HistoryBudget
 from raftq.client.reading.key_pages import KeyPages
 from raftq.client.reading.partition import UnpackSettings, reader_target
@@ -30,8 +29,9 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound, RaftqError
 from raftq.ids import Micros, Offset, Partition
-from raftq.limits import MAX_KEY_BYTES
+from raftq.limits import MAX_KEY_BYTES, OFFSET_MAX
 from raftq.placement.partitioner import partition_for
+from raftq.text.parsing import shown
 from raftq.text.plurals import counted
 from raftq.wire import operations as ops
 from raftq.wire.reading import StoredBatch

@@ -16,10 +16,10 @@ from typing import Final, NamedTuple
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.reading.requests import QueueReads
-from raftq.client.sharing import MEMBERS_MAX, RequestCoalescer, Resend, SharedCall
 from raftq.env import Clock
 from raftq.errors import ProtocolError
 from raftq.ids import Partition
+from raftq.sharing import MEMBERS_MAX, RequestCoalescer, Resend, SharedCall
 from raftq.wire import operations as ops
 
 _FEW_PAGES: Final = 8

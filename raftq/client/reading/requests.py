@@ -21,7 +21,6 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
-from raftq.client.options import OFFSET_MAX
 from raftq.client.ports import SECOND_US
 from raftq.client.reading.absent import (
     NO_OFFSETS,
@@ -38,6 +37,7 @@ from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound
 from raftq.ids import GroupId, Offset, Partition
+from raftq.limits import OFFSET_MAX
 from raftq.wire import frames, handshake, reading
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from raftq.client.producing.outgoing import BATCH_BYTES
 from raftq.client.producing.receipts import Receipts
-from raftq.client.sharing import RequestCoalescer, Resend, SharedCall
 from raftq.client.transactions.append import PreparedAppend
 from raftq.client.transactions.commit import (
     ClientParts,
@@ -23,6 +22,7 @@ from raftq.client.transactions.commit import (
 )
 from raftq.client.transactions.stored import CommitResult
 from raftq.errors import Conflict, InvalidArgument, RaftqError
+from raftq.sharing import RequestCoalescer, Resend, SharedCall
 
 
 class _AppendCall(NamedTuple):

@@ -36,9 +36,7 @@ from raftq.client.consuming.settle import (
 )
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import BaseMessage, DeliveryReceipt
-from raftq.client.options import OFFSET_MAX
 from raftq.client.producing.outgoing import sent_batch
-from raftq.client.sharing import SharedCall
 from raftq.client.transactions.append import PreparedAppend
 from raftq.client.transactions.locations import Placements, TransactionLocations
 from raftq.client.transactions.stored import CommitResult
@@ -64,6 +62,8 @@ from raftq.errors import (
     TransactionAborted,
 )
 from raftq.ids import GroupId, QueueId
+from raftq.limits import OFFSET_MAX
+from raftq.sharing import SharedCall
 from raftq.wire import requests, transactions
 from raftq.wire.errors import WireError
 from raftq.wire.frames import Frame, FrameKind

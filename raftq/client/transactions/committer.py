@@ -20,7 +20,6 @@ from typing import Final
 
 from raftq.client.message import BaseMessage
 from raftq.client.producing.outgoing import BATCH_BYTES
-from raftq.client.sharing import RequestCoalescer, Resend, SharedCall
 from raftq.client.transactions.commit import (
     ClientParts,
     MemberLeftError,
@@ -30,6 +29,7 @@ from raftq.client.transactions.commit import (
 from raftq.client.transactions.stored import CommitResult
 from raftq.errors import RaftqError, TransactionAborted
 from raftq.limits import MAX_TRANSACTION_BATCHES
+from raftq.sharing import RequestCoalescer, Resend, SharedCall
 
 _PARTS_MAX: Final = MAX_TRANSACTION_BATCHES
 """Bounds the sum of sends, acks and expected versions. Of a commit's limits, that on batches is the lowest."""

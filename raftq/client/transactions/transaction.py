@@ -38,12 +38,12 @@ from raftq.client.producing.encoding import (
     envelope_of,
 )
 from raftq.client.producing.receipts import Receipts
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transactions.append import AppendArguments, stored_bodies
 from raftq.client.transactions.commit import ClientParts, TransactionCommit
 from raftq.client.transactions.committer import Committer
 from raftq.client.transactions.transaction_buffer import cross_group_error
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.text.parsing import Duration
 
 _REQUEUE_SECONDS_MIN = 0.5

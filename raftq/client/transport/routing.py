@@ -19,7 +19,6 @@ from raftq.backoff import Backoff
 from raftq.client.encryption import Keyring, Keys
 from raftq.client.ledger import LedgerWriter
 from raftq.client.ports import SECOND_US, Outside
-from raftq.client.single_flight import SingleFlight
 from raftq.client.transport.admission import AdmissionRequester, is_overload
 from raftq.client.transport.connection import Connection
 from raftq.client.transport.kept_leases import KeptLeases
@@ -39,6 +38,7 @@ from raftq.errors import (
     Throttled,
 )
 from raftq.ids import GroupId, QueueId
+from raftq.single_flight import SingleFlight
 from raftq.task_groups import cancel_all, start_task, together
 from raftq.wire import operations as ops
 from raftq.wire.control import check_queue_name

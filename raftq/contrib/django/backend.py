@@ -13,8 +13,8 @@ from asgiref.sync import AsyncToSync, sync_to_async
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
-from raftq.client.administration.message_status import UNKNOWN
-from raftq.client.results import MessageStatus
+from raftq import MessageStatus
+from raftq.client.internal.results import UNKNOWN
 from raftq.contrib.django import declared, fates, transactions
 from raftq.contrib.django.api import (
     BaseTaskBackend,

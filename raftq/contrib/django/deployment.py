@@ -10,9 +10,9 @@ from typing import Any, Final
 from django import db
 from django.apps import apps
 
+from raftq import QueueDescription, QueueSummary
 from raftq.calls.format import Call
-from raftq.client.client import BaseClient
-from raftq.client.results import QueueDescription, QueueSummary
+from raftq.client.internal.requests import BaseClient
 from raftq.contrib.django.checks import cache_problems
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.options import BackendOptions

@@ -11,8 +11,7 @@ from django.utils import timezone
 
 from raftq.calls.format import Call, encode
 from raftq.calls.value_limits import NestedTooDeeply, check_values
-from raftq.client.options import read_options
-from raftq.client.ports import SECOND_US
+from raftq.client.internal.settings import read_options
 from raftq.contrib.django.api import InvalidTask, base
 from raftq.contrib.django.messages import to_seconds
 from raftq.contrib.django.queues import BackendQueues
@@ -21,6 +20,7 @@ from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.trace_headers import trace_headers
 from raftq.jobs.values.value_free import hiding_values
+from raftq.limits import SECOND
 
 
 class OutgoingTask:
@@ -70,7 +70,7 @@ class OutgoingTask:
 
     def check(self) -> None:
         """Refuse now what `send` would refuse after the commit. Raises: RaftqError."""
-        now_us = int(to_seconds(self.result.enqueued_at) * SECOND_US)
+        now_us = int(to_seconds(self.result.enqueued_at) * SECOND)
         read_options({"deliver_at": self.call.run_after}, now_us)
         self._cluster.check_size(self.result.task.queue_name, self.body)
 

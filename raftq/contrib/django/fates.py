@@ -10,14 +10,14 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
+from raftq import MessageStatus
 from raftq.calls.ownership import OwnerLookup
-from raftq.client.administration.message_status import UNKNOWN
-from raftq.client.message import BaseMessage
-from raftq.client.producing.outgoing import SentBatch
-from raftq.client.producing.receipts import receipt_at
-from raftq.client.results import DEFAULT_SUBSCRIPTION, MessageStatus
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.results import UNKNOWN
+from raftq.client.internal.sending import SentBatch, receipt_at
 from raftq.contrib.django.queues import BackendQueues
 from raftq.errors import RaftqError
+from raftq.ids import DEFAULT_SUBSCRIPTION
 
 ASK_SECONDS: Final = 2.0
 """The longest wait for the cluster."""

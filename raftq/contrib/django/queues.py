@@ -13,11 +13,10 @@ from typing import Any, Final
 
 from django.apps import apps
 
+from raftq import QueueSummary, Receipt
 from raftq.calls.format import Call, other_parameters, with_names, without_names
 from raftq.calls.seen import argument_names
-from raftq.client.encryption import MARKED_OVERHEAD_BYTES
-from raftq.client.producing.receipts import Receipt
-from raftq.client.results import QueueSummary
+from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES
 from raftq.contrib.django.declared import (
     UnknownTask,
     find_task,

@@ -18,12 +18,11 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from raftq import MessageStatus, Receipt
 from raftq.calls.format import Call
 from raftq.calls.job_state import job_state, state_of
 from raftq.calls.records import django_state
-from raftq.client.administration.message_status import UNKNOWN
-from raftq.client.producing.receipts import Receipt
-from raftq.client.results import MessageStatus
+from raftq.client.internal.results import UNKNOWN
 from raftq.contrib.django.api import TaskResultDoesNotExist, base
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.fates import FORGOTTEN, TaskEnded, TaskPosition

@@ -19,11 +19,11 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django import db
 from django.apps import apps
 
+from raftq import BlockingMessage, QueueClient
 from raftq.calls.format import Call, MalformedTask, call_id, decode
-from raftq.client.api import QueueClient
-from raftq.client.blocking.message import BlockingMessage, Settlement, watching_settlement
-from raftq.client.client import BaseClient
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.threads import Settlement, watching_settlement
 from raftq.contrib.django.api import base, task_backends
 from raftq.contrib.django.attempts import TaskAttempt
 from raftq.contrib.django.declared import UnknownTask, import_tasks

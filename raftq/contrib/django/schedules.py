@@ -3,7 +3,7 @@
 from typing import Any
 
 from raftq.calls.format import Call, encode
-from raftq.client.options import read_queue_options
+from raftq.client.internal.settings import read_queue_options
 from raftq.contrib.django.api import InvalidTask, normalize_json
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.options import BackendOptions

@@ -15,7 +15,7 @@ from uuid import UUID
 
 from eventsourcing.persistence import DataError, Notification, StoredEvent
 
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import BaseMessage
 
 Value = TypeVar("Value")
 

@@ -6,9 +6,8 @@ from typing import TypeVar
 from eventsourcing.persistence import InfrastructureFactory, InfrastructureFactoryError
 from eventsourcing.utils import Environment, EnvType, resolve_topic, strtobool
 
-from raftq.client.blocking import Client
-from raftq.client.encryption import KEYS_VARIABLE
-from raftq.client.results import QueueSummary
+from raftq import Client, QueueSummary
+from raftq.client.internal.settings import KEYS_VARIABLE
 from raftq.contrib.eventsourcing import settings
 from raftq.contrib.eventsourcing.recorders import (
     RaftqAggregateRecorder,

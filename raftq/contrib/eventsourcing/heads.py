@@ -17,7 +17,8 @@ Rules:
 
 from typing import Final, NamedTuple
 
-from raftq.client.blocking import Client
+from raftq import Client
+from raftq.client.internal.requests import router_of
 from raftq.env.clock import monotonic_seconds
 
 SILENCE_SECONDS: Final = 3.0
@@ -83,4 +84,4 @@ class RecentHeads:
             self._epoch = epoch
 
     def _current_epoch(self) -> object:
-        return self._client._inner._router.epoch  # noqa: SLF001 - the client has no public call for it.
+        return router_of(self._client._inner).epoch  # noqa: SLF001 - the client has no public call for it.

@@ -11,10 +11,8 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from raftq.client.blocking import Client
-from raftq.client.blocking.message import BlockingMessage
-from raftq.client.message import BaseMessage
-from raftq.client.reading.by_key import KeyHistory
+from raftq import BlockingMessage, Client, KeyHistory
+from raftq.client.internal.deliveries import BaseMessage
 from raftq.contrib.eventsourcing import events
 from raftq.contrib.eventsourcing.heads import KeyHead, RecentHeads
 

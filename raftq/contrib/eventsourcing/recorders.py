@@ -30,16 +30,13 @@ from eventsourcing.persistence import (
     TrackingRecorder,
 )
 
-from raftq.client.blocking import Client
-from raftq.client.blocking.message import BlockingMessage
-from raftq.client.producing.receipts import Receipt
-from raftq.client.reading.pages import LogPager, LogPageRequest
-from raftq.client.reading.partition import UnpackSettings
-from raftq.client.reading.requests import QueueReads
-from raftq.client.results import QueueDescription
+from raftq import BlockingMessage, Client, QueueDescription, Receipt
+from raftq.client.internal.reading import QueueReads, UnpackSettings
+from raftq.client.internal.requests import router_of
 from raftq.contrib.eventsourcing import events
 from raftq.contrib.eventsourcing.heads import UNWRITTEN, KeyHead, RecentHeads
 from raftq.contrib.eventsourcing.histories import AggregateHistories, EventSelection, Messages
+from raftq.contrib.eventsourcing.pages import LogPager, LogPageRequest
 from raftq.errors import (
     Conflict,
     CrossGroupTransaction,
@@ -143,7 +140,7 @@ def _commit(client: Client, writes: list[_CheckedAppend]) -> list[int]:
 
 def _end_of_events(client: Client, log: QueueDescription) -> int:
     """Return the offset after the last event that is neither deleted nor left out by a standby queue's promotion."""
-    router = client._inner._router  # noqa: SLF001 - the client has no public call for those offsets.
+    router = router_of(client._inner)  # noqa: SLF001 - the client has no public call for those offsets.
 
     async def ask() -> int:
         info = await router.queue(log.name, client.timeout)
@@ -293,7 +290,7 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
         page = LogPageRequest(start=max(first, 0), stop=stop, limit=count, is_wanted=is_wanted)
         client = self.client
         bridge = client._bridge  # noqa: SLF001 - the client has no public call for pages.
-        router = client._inner._router  # noqa: SLF001
+        router = router_of(client._inner)  # noqa: SLF001
         with library_errors():
             messages = bridge.run(self._pages.read(router, page, client.timeout))
         return [events.notification_of(message) for message in messages]

@@ -8,9 +8,14 @@ import os
 
 from eventsourcing.utils import Environment
 
-from raftq.client.api import ClientOptions
-from raftq.client.encryption import KEYS_VARIABLE, read_keys
-from raftq.client.transport.url import CA_VARIABLE, TOKEN_FILE_VARIABLE, parse_url
+from raftq.client.internal.settings import (
+    CA_VARIABLE,
+    KEYS_VARIABLE,
+    TOKEN_FILE_VARIABLE,
+    ClientOptions,
+    parse_url,
+    read_keys,
+)
 
 
 def encryption_keys(env: Environment, prefix: str) -> dict[str, list[bytes]]:

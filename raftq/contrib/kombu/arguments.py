@@ -11,7 +11,7 @@ from typing import Any, Final, Self
 
 from amqp.exceptions import PreconditionFailed
 
-from raftq.client.options import QueueOptions
+from raftq.client.internal.settings import QueueOptions
 from raftq.contrib.kombu import limits
 from raftq.limits import MAX_DELIVERY_LIMIT, MAX_PRIORITIES, MIB, SECOND
 from raftq.queue_options import DEFAULTS

@@ -11,8 +11,8 @@ from typing import Any, Final, TypeVar
 
 from amqp.exceptions import ChannelError, NotFound, RecoverableConnectionError
 
-from raftq.client.blocking.bridge import Bridge
-from raftq.client.client import AsyncClient
+from raftq import AsyncClient
+from raftq.client.internal.threads import Bridge
 from raftq.contrib.kombu import deadlines, worker
 from raftq.contrib.kombu.deadlines import Unavailable
 from raftq.contrib.kombu.deliveries import ReadyConsumers, UnackedDeliveries

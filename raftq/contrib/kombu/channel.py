@@ -23,7 +23,7 @@ from amqp.exceptions import (
 from amqp.protocol import queue_declare_ok_t
 from kombu.transport import base
 
-from raftq.client.message import Message
+from raftq import Message
 from raftq.contrib.kombu import deadlines, mapping, revocations, worker
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.broker import CLOSE_SECONDS, Broker

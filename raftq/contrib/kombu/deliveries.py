@@ -11,9 +11,7 @@ from collections.abc import Coroutine, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final, Literal
 
-from raftq.client.client import AsyncClient
-from raftq.client.consuming.consumer import Consumer
-from raftq.client.message import Message
+from raftq import AsyncClient, Consumer, Message
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.queues import log
 from raftq.contrib.kombu.slots import PrefetchSlots

@@ -9,8 +9,7 @@ from typing import Final
 
 from amqp.exceptions import MessageNacked
 
-from raftq.client.client import AsyncClient
-from raftq.client.results import PartitionDescription, QueueDescription
+from raftq import AsyncClient, PartitionDescription, QueueDescription
 from raftq.contrib.kombu import dead_letters, mapping
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.queues import DeclaredQueues, has_consumers

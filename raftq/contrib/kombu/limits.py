@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from amqp.exceptions import PreconditionFailed
 
-from raftq.client.options import QueueOptions
+from raftq.client.internal.settings import QueueOptions
 from raftq.queue_options import DELIVERY_OPTIONS, KEY_OPTIONS
 
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from amqp.exceptions import ResourceLocked
 
-from raftq.client.client import AsyncClient
+from raftq import AsyncClient
 from raftq.errors import AccessDenied, QueueExists, QueueNotFound, RaftqError
 
 _GENERATED: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\.pidbox$")

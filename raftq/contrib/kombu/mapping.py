@@ -14,7 +14,7 @@ import amqp
 import msgspec
 from kombu.utils import json
 
-from raftq.client.options import MessageOptions
+from raftq.client.internal.settings import MessageOptions
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.limits import DELAY_MICROS_MAX, MAX_PRIORITIES, SECOND
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from raftq.client.client import AsyncClient
+from raftq import AsyncClient
 from raftq.contrib.kombu import mapping
 from raftq.contrib.kombu.lengths import LengthLimits
 from raftq.contrib.kombu.queues import DeclaredQueues, log

@@ -15,9 +15,8 @@ from typing import Any, Final
 
 from amqp.exceptions import PreconditionFailed, ResourceLocked
 
-from raftq.client.client import AsyncClient
-from raftq.client.options import QueueOptions
-from raftq.client.results import QueueDescription
+from raftq import AsyncClient, QueueDescription
+from raftq.client.internal.settings import QueueOptions
 from raftq.contrib.kombu import arguments, mapping
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.locks import ExclusiveQueueLocks

@@ -12,8 +12,7 @@ from typing import Final
 
 from amqp.exceptions import MessageNacked
 
-from raftq.client.client import AsyncClient
-from raftq.client.message import Message
+from raftq import AsyncClient, Message
 from raftq.contrib.kombu import dead_letters, mapping
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.publishing import Publisher

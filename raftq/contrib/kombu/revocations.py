@@ -14,9 +14,7 @@ from typing import Any, Final
 from kombu import serialization
 from kombu.exceptions import KombuError
 
-from raftq.client.client import AsyncClient
-from raftq.client.consuming.reader import Reader
-from raftq.client.message import Message
+from raftq import AsyncClient, Message, Reader
 from raftq.contrib.kombu.queues import log
 from raftq.errors import AccessDenied, OffsetOutOfRange, QueueExists, QueueNotFound, RaftqError
 from raftq.limits import MIB

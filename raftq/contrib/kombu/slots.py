@@ -9,9 +9,8 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from raftq.client.consuming.feed import ConsumerFeed
-from raftq.client.consuming.scheduler import share_readers
-from raftq.client.message import Message
+from raftq import Message
+from raftq.client.internal.deliveries import ConsumerFeed, share_readers
 from raftq.contrib.kombu.subscription import BasicConsumer
 from raftq.contrib.kombu.worker import CeleryWorker
 

@@ -4,8 +4,8 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from raftq.client.consuming.pace import PrefetchPolicy
-from raftq.client.message import Message
+from raftq import Message
+from raftq.client.internal.deliveries import PrefetchPolicy
 from raftq.contrib.kombu.worker import CeleryWorker
 
 

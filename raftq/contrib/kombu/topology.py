@@ -11,9 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raftq.client.client import AsyncClient
-from raftq.client.consuming.reader import Reader
-from raftq.client.message import Message
+from raftq import AsyncClient, Message, Reader
 from raftq.contrib.kombu.mapping import topic_matches
 from raftq.errors import OffsetOutOfRange, QueueExists, QueueNotFound
 from raftq.limits import MIB

@@ -11,7 +11,7 @@ from urllib.parse import quote
 from amqp.exceptions import ChannelError, RecoverableConnectionError
 from kombu.transport import base
 
-from raftq.client.transport.url import DEFAULT_PORT, Address, parse_url
+from raftq.client.internal.settings import DEFAULT_PORT, Address, parse_url
 from raftq.contrib.kombu.broker import Broker
 from raftq.contrib.kombu.channel import EXCHANGE_TYPES, Channel
 from raftq.contrib.kombu.deadlines import Unavailable

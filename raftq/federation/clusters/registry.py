@@ -22,7 +22,6 @@ from raftq.client.compat.older_nodes import lacks_field
 from raftq.client.lifetime import take_over
 from raftq.client.message import BaseMessage, WrapSettler
 from raftq.client.ports import SECOND_US, Outside, real_outside
-from raftq.client.single_flight import SingleFlight
 from raftq.client.transport.sweeper import CacheSweeper
 from raftq.client.transport.url import Servers, parse_url
 from raftq.errors import (
@@ -50,6 +49,7 @@ from raftq.placement.federation import (
 )
 from raftq.placement.shards import ShardMap
 from raftq.redaction import printable
+from raftq.single_flight import SingleFlight
 from raftq.task_groups import cancel_all, together
 from raftq.text.commands import raftq_command
 from raftq.wire import operations as ops

@@ -19,7 +19,6 @@ from typing import Final
 import msgspec
 
 from raftq.client.ports import SECOND_US
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import (
     Busy,
@@ -35,7 +34,7 @@ from raftq.federation.copying.partition import RepublishingCopy, open_copies
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import MemberClient
 from raftq.federation.subscriptions import check_unfiltered
-from raftq.ids import Partition, QueueId
+from raftq.ids import DEFAULT_SUBSCRIPTION, Partition, QueueId
 from raftq.placement.federation import Destination, Move, Phase, QueueRecord
 from raftq.queue_options import SubscriptionSpec, exported_options
 from raftq.reserved_names import MOVE_GUARD_PREFIX, is_copied

@@ -10,8 +10,8 @@ from typing import Any, Final
 import msgspec
 from async_lru import alru_cache
 
-from raftq.client.encryption import Keyring
-from raftq.client.results import require_complete
+from raftq.client.internal.results import require_complete
+from raftq.client.internal.settings import Keyring
 from raftq.errors import InvalidQueueName, QueueNotFound
 from raftq.gateway.federation import GatewayClient
 from raftq.gateway.listing import queue_names

@@ -12,7 +12,7 @@ from typing import Any, Final
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
-from raftq.client.encryption import Keyring
+from raftq.client.internal.settings import Keyring
 from raftq.env.entropy import RealEntropy
 from raftq.errors import RaftqError
 from raftq.federation.receiving import race

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from typing import Final
 
+from raftq import AsyncClient
 from raftq.calls.returns import Kept
-from raftq.client.client import AsyncClient
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import BaseMessage
 from raftq.client.message_walk import MessageWalker, WalkedMessage
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.gateway.federation import GatewayClient, partition_name

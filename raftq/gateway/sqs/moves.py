@@ -20,10 +20,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from raftq import AsyncClient, Message
 from raftq.calls.forwarded import check_removal, return_from_log
 from raftq.calls.returns import DeadLetterReturner, Sent
-from raftq.client.client import AsyncClient
-from raftq.client.message import BaseMessage, Message
+from raftq.client.internal.deliveries import BaseMessage
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.sqs import subscription_moves
 from raftq.gateway.sqs.call import Json, RequestShape, SqsCall, fetch

@@ -38,8 +38,7 @@ from itertools import chain
 from math import ceil
 from typing import Any, Final, NamedTuple
 
-from raftq.client.consuming.leases import Lease
-from raftq.client.sharing import LINGER_SECONDS
+from raftq import Lease
 from raftq.errors import RaftqError
 from raftq.gateway.federation import GatewayClient, GatewayLeaseSource, lease_source
 from raftq.gateway.memory import SMALL_BYTES, MemoryClaim, MemoryOwner, overloaded
@@ -47,6 +46,7 @@ from raftq.gateway.sqs.subscriptions import SqsSubscription
 from raftq.limits import DEFAULT_MESSAGE_BYTES, MAX_RECEIVE_BYTES, MIB
 from raftq.observability.logs import logger
 from raftq.outcomes import own_copy
+from raftq.sharing import LINGER_SECONDS
 from raftq.task_groups import cancel_all
 
 _FETCH_MESSAGES_MAX: Final = 200

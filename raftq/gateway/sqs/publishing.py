@@ -19,16 +19,14 @@ import asyncio
 from collections.abc import Hashable, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftq.client.encryption import OVERHEAD_BYTES
-from raftq.client.producing.encoding import checked_headers
-from raftq.client.producing.many import fixed_partition
-from raftq.client.producing.outgoing import BATCH_BYTES, full_at
-from raftq.client.producing.receipts import Receipt
-from raftq.client.sharing import RequestCoalescer, Resend, SharedCall
+from raftq import Receipt
+from raftq.client.internal.sending import BATCH_BYTES, fixed_partition, full_at
+from raftq.client.internal.settings import OVERHEAD_BYTES, checked_headers
 from raftq.env.clock import RealClock
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, RaftqError
 from raftq.gateway.federation import GatewayClient
 from raftq.gateway.sqs.sqs_queue import SqsQueue
+from raftq.sharing import RequestCoalescer, Resend, SharedCall
 
 NO_DELAY: Final = 1e-6
 """Overrides the queue's delay. To raftq, 0 means the queue's delay."""

@@ -5,7 +5,7 @@ A receipt handle is the handle of a raftq lease: one delivery of a message, unti
 
 from typing import Final
 
-from raftq.client.consuming.leases import Lease
+from raftq import Lease
 from raftq.errors import InvalidArgument
 from raftq.gateway.memory import MemoryOwner
 from raftq.gateway.sqs import attributes, content, subscriptions

@@ -12,8 +12,8 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from raftq.client.originals import OriginalPosition
 from raftq.gateway.federation import original_in
+from raftq.gateway.originals import OriginalPosition
 from raftq.gateway.sqs.call import CACHE_AGE_SECONDS, SqsCall
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.limits import SECOND

@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from raftq.client.originals import OriginalPosition
-from raftq.client.producing.receipts import Receipt
+from raftq import Receipt
 from raftq.errors import RaftqError
 from raftq.gateway.federation import partition_name
+from raftq.gateway.originals import OriginalPosition
 from raftq.gateway.sqs import attributes, content, scopes
 from raftq.gateway.sqs.batches import Outcome, batch_result, check_batch, single_result
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall

@@ -6,7 +6,7 @@ They map the cluster's result for each receipt handle to the response or error t
 from collections.abc import Sequence
 from typing import Final
 
-from raftq.client.consuming.leases import LeaseResult
+from raftq.client.internal.deliveries import LeaseResult
 from raftq.gateway.sqs import attributes, subscriptions
 from raftq.gateway.sqs.batches import Outcome, batch_result, check_batch, single_result
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall

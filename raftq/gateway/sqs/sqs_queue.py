@@ -3,8 +3,8 @@
 from functools import cached_property
 from typing import Final
 
-from raftq.client.encryption import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES
-from raftq.client.results import QueueSummary
+from raftq import QueueSummary
+from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES
 from raftq.federation.queues import FederatedQueue
 from raftq.limits import DEFAULT_MESSAGE_BYTES, MIB
 from raftq.queue_options import options_of, wants_marked_bodies

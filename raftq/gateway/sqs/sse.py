@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from raftq.client.encryption import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES
-from raftq.client.results import require_complete
+from raftq.client.internal.results import require_complete
+from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES
 from raftq.errors import AccessDenied, QueueNotFound
 from raftq.gateway.listing import queue_names
 from raftq.gateway.sqs.call import SqsCall, fetch

@@ -15,10 +15,11 @@ would destroy the messages of all others. So an operation has to ask for a subsc
 import re
 from typing import Final, NamedTuple
 
-from raftq.client.results import DEFAULT_SUBSCRIPTION, QueueDescription
+from raftq import QueueDescription
 from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.gateway.federation import GatewayClient
 from raftq.gateway.sqs.sqs_queue import SqsQueue
+from raftq.ids import DEFAULT_SUBSCRIPTION
 
 SEPARATOR: Final = "~"
 _FIFO_SUFFIX: Final = ".fifo"

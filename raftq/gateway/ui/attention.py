@@ -3,8 +3,9 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from raftq.client.administration.stats import QueueStats, SubscriptionStats, without_unused_backlog
-from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq import QueueStats, SubscriptionStats
+from raftq.client.internal.results import without_unused_backlog
+from raftq.ids import DEFAULT_SUBSCRIPTION
 
 
 class _Urgency(NamedTuple):

@@ -6,7 +6,7 @@ Advice to run a command becomes a button, where a page can do the same.
 import re
 from typing import Final, NamedTuple
 
-from raftq.client.results import Reason
+from raftq import Reason
 from raftq.queue_options import OPTIONS
 
 _TONES: Final = {

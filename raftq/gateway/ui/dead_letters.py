@@ -7,18 +7,19 @@ import asyncio
 from contextlib import suppress
 from urllib.parse import parse_qsl
 
+from raftq import DeadLetter
 from raftq.calls.flows.advice import flows_of_dead
 from raftq.calls.forwarded import DeadLetterOrigin
 from raftq.calls.member_errors import with_member_errors
-from raftq.client.browse import PAGE_BYTES, PeekedMessage, SearchPosition
-from raftq.client.reading.budget import make_room
-from raftq.client.results import DEFAULT_SUBSCRIPTION, DeadLetter
+from raftq.client.internal.reading import make_room
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.gateway.sqs.moves import HISTORY
 from raftq.gateway.ui import pages, single_redrive
+from raftq.gateway.ui.browse import PAGE_BYTES, PeekedMessage, SearchPosition
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
+from raftq.ids import DEFAULT_SUBSCRIPTION
 
 
 async def page(visit: Visit, params: Params) -> Context:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from raftq.calls.names import NamedPosition, parse_name
 from raftq.calls.resolving import find_past_position
-from raftq.client.transport.url import parse_url
+from raftq.client.internal.settings import parse_url
 from raftq.errors import AccessDenied, Busy, Timeout
 from raftq.gateway.settings import Settings
 from raftq.gateway.ui.forms import integer

@@ -10,8 +10,8 @@ from raftq.calls.scan import JobListing, JobScan, JobSelection, ListingCursor, S
 from raftq.calls.seen import LISTED_STATES, STATES
 from raftq.calls.situation import read_activity
 from raftq.calls.successes import SuccessList, SuccessSearch
-from raftq.client.browse import PAGE_BYTES
 from raftq.errors import InvalidArgument
+from raftq.gateway.ui.browse import PAGE_BYTES
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_actions import outcome_of
 from raftq.gateway.ui.job_lookup import selection_of

@@ -6,6 +6,7 @@ The counts come from scanning the queues' messages within limits, so the page al
 import asyncio
 from typing import Final
 
+from raftq import QueueStats
 from raftq.calls.aborts import ABORTABLE
 from raftq.calls.census import JobCensus, TaskCount
 from raftq.calls.flows.advice import advise_on_flows
@@ -14,8 +15,7 @@ from raftq.calls.scan import JobScan
 from raftq.calls.schedules import REMOVED, ScheduleSearch
 from raftq.calls.seen import LISTED_STATES, STATES
 from raftq.calls.situation import read_situation, why_still_running
-from raftq.client.administration.stats import QueueStats
-from raftq.client.results import is_possibly_incomplete
+from raftq.client.internal.results import is_possibly_incomplete
 from raftq.errors import RaftqError
 from raftq.gateway.ui import pages
 from raftq.gateway.ui.job_actions import outcome_of

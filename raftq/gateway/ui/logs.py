@@ -6,9 +6,8 @@ and not as a backlog that nobody consumes.
 
 from collections.abc import Mapping
 
-from raftq.client.client import AsyncClient
-from raftq.client.results import PartitionDescription, QueueDescription
-from raftq.client.transport.paging import fetch_pages
+from raftq import AsyncClient, PartitionDescription, QueueDescription
+from raftq.client.internal.requests import fetch_pages
 from raftq.reserved_names import is_internal_cursor
 from raftq.wire import operations as ops
 from raftq.wire.cursors import cursor_lag

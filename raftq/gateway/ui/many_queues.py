@@ -3,9 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
-from raftq.client.administration.stats import QueueStats, queue_stats_of, with_dead_letter_depth
-from raftq.client.client import AsyncClient
-from raftq.client.results import Listing
+from raftq import AsyncClient, QueueStats
+from raftq.client.internal.results import Listing, queue_stats_of, with_dead_letter_depth
 from raftq.wire import operations as ops
 
 FETCHED_MAX: Final = 10_000

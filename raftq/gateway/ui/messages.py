@@ -13,7 +13,13 @@ from uuid import uuid4
 from raftq.calls.job_actions import refuse_plans
 from raftq.calls.names import NamedPosition, SqsId, parse_name
 from raftq.calls.resolving import find_message, recent_position
-from raftq.client.browse import (
+from raftq.client.internal.settings import MessageOptions
+from raftq.endings import FILTERED
+from raftq.errors import InvalidArgument, JobNotFound
+from raftq.gateway.sqs.message_ids import message_id, original_id
+from raftq.gateway.sqs.sqs_queue import SqsQueue
+from raftq.gateway.ui import dead_letters, matching, pages
+from raftq.gateway.ui.browse import (
     FINISHED,
     RETRYING,
     WAITING,
@@ -22,19 +28,13 @@ from raftq.client.browse import (
     SearchPage,
     SearchPosition,
 )
-from raftq.client.filter_marker import FilterMarker
-from raftq.client.options import MessageOptions
-from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.endings import FILTERED
-from raftq.errors import InvalidArgument, JobNotFound
-from raftq.gateway.sqs.message_ids import message_id, original_id
-from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.gateway.ui import dead_letters, matching, pages
+from raftq.gateway.ui.filter_marker import FilterMarker
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_lookup import found_in_time
 from raftq.gateway.ui.queue_settings import type_of
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.limits import MIB
 from raftq.text.parsing import parse_duration
 

@@ -11,14 +11,9 @@ from operator import attrgetter
 from typing import Any, Final
 
 from raftq.calls.flow_queues import holds_flows
+from raftq import KeyBacklog, QueueStats, Reason, SubscriptionStats
 from raftq.calls.log_names import is_application_log
-from raftq.client.administration.stats import QueueStats, SubscriptionStats, without_unused_backlog
-from raftq.client.results import (
-    DEFAULT_SUBSCRIPTION,
-    KeyBacklog,
-    Reason,
-    is_possibly_incomplete,
-)
+from raftq.client.internal.results import is_possibly_incomplete, without_unused_backlog
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, Timeout
 from raftq.fitness.assess import assess
 from raftq.fitness.gather import gather
@@ -32,6 +27,7 @@ from raftq.gateway.ui.logs import cursor_rows, lags_among_removed
 from raftq.gateway.ui.sampler import StatsSampler
 from raftq.gateway.ui.samples import FIELDS, Point
 from raftq.gateway.ui.visit import Context, Params, Visit
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.queue_options import KEY_OPTIONS
 from raftq.security.permissions import NOBODY, SUBSCRIPTION_PERMISSIONS, SYSTEM_QUEUES, User
 from raftq.wire import operations as ops

@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import (
     AccessDenied,
     InvalidArgument,
@@ -33,6 +32,7 @@ from raftq.gateway.ui.queue_settings import (
 )
 from raftq.gateway.ui.rendering import may_create, queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
+from raftq.ids import DEFAULT_SUBSCRIPTION
 
 WAS: Final = "was_"
 """Starts the name of the hidden field that holds a setting's text from when the form was opened."""

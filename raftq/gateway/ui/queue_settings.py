@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from math import isfinite
 from typing import Any, Final, NamedTuple
 
-from raftq.client.results import QueueDescription, QueueSummary
+from raftq import QueueDescription, QueueSummary
 from raftq.errors import InvalidArgument
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.queue_options import BY_GROUP, GROUPS, OPTIONS, Kind, Option

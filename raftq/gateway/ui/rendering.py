@@ -20,7 +20,7 @@ from raftq.calls.seen import (
     labeled_arguments,
     value_text,
 )
-from raftq.client.filter_text import filter_as_text
+from raftq.filters.text import filter_as_text
 from raftq.gateway.ui.queue_settings import grouped
 from raftq.limits import KIB
 from raftq.redaction import redact

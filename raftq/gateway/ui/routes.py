@@ -19,7 +19,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from raftq.client.encryption import Keyring
+from raftq.client.internal.settings import Keyring
 from raftq.env.entropy import RealEntropy
 from raftq.errors import (
     AccessDenied,

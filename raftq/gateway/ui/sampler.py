@@ -12,7 +12,7 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import IO, Final
 
-from raftq.client.administration.stats import QueueStats
+from raftq import QueueStats
 from raftq.errors import RaftqError
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.ui import many_queues

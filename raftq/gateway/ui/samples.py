@@ -18,7 +18,8 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
-from raftq.client.administration.stats import QueueStats, without_unused_backlog
+from raftq import QueueStats
+from raftq.client.internal.results import without_unused_backlog
 
 FINE_SECONDS: Final = 5
 COARSE_SECONDS: Final = 30

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-from raftq.client.client import AsyncClient
+from raftq import AsyncClient
 from raftq.errors import AuthenticationFailed, InvalidArgument, Throttled, Timeout
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.ui.health import lacks_leader

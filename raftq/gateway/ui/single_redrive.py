@@ -12,12 +12,12 @@ from dataclasses import replace
 from typing import Final
 from weakref import WeakValueDictionary
 
-from raftq.client.browse import MAX_BYTES, MessageBrowser, PeekedMessage, SearchPosition
-from raftq.client.message import Message
+from raftq import Message
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.sqs.call import SqsCall
 from raftq.gateway.sqs.returning import return_between
 from raftq.gateway.sqs.sqs_queue import SqsQueue
+from raftq.gateway.ui.browse import MAX_BYTES, MessageBrowser, PeekedMessage, SearchPosition
 from raftq.gateway.ui.visit import Visit
 from raftq.queue_options import DEFAULTS
 from raftq.reserved_names import DEAD_HEADER_PREFIX

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple, get_type_hints
 
 import msgspec
 
-from raftq.client.client import AsyncClient
-from raftq.client.encryption import Keyring
+from raftq import AsyncClient
+from raftq.client.internal.settings import Keyring
 from raftq.errors import AccessDenied, InvalidArgument
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.settings import Settings

@@ -6,10 +6,10 @@ It makes no request. It checks queue options, encryption keys, the result log, s
 from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
+from raftq import QueueSummary
 from raftq.calls.log_encryption import has_encrypted_sibling
 from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
-from raftq.client.options import read_queue_options
-from raftq.client.results import QueueSummary
+from raftq.client.internal.settings import read_queue_options
 from raftq.jobs.checking.deployment import Deployment
 from raftq.jobs.checking.gather import DeploymentFacts
 from raftq.jobs.checking.grants import grant_findings, takes_flows

@@ -10,14 +10,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from raftq.calls.grants import current_user
+from raftq import QueueClient, QueueDescription, QueueSummary
 from raftq.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.calls.seen import died_as_job, origin_of
-from raftq.client.api import QueueClient
-from raftq.client.client import BaseClient
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.requests import BaseClient
 from raftq.client.message_walk import MessageStateRange, MessageWalker
-from raftq.client.results import DEFAULT_SUBSCRIPTION, QueueDescription, QueueSummary
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.env.offload import offload
 from raftq.errors import (
@@ -27,12 +25,14 @@ from raftq.errors import (
     QueueNotFound,
     UnsupportedVersion,
 )
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.jobs.checking.backlog import Backlog, OptionalBacklog
 from raftq.jobs.checking.deployment import Deployment
 from raftq.jobs.checking.plans import FlowBacklog
 from raftq.jobs.checking.results import ResultBacklog
 from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.security.permissions import User
+from raftq.worker.grants import current_user
 
 Progress = Callable[[int, int], None]
 """Takes the number of jobs that were read so far, and their total."""

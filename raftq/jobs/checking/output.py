@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, TimeElapsedColumn
 from rich.progress import Progress as Bars
 
-from raftq.client.transport.url import DEFAULT_PORT, VARIABLE, parse_url
+from raftq.client.internal.settings import DEFAULT_PORT, VARIABLE, parse_url
 from raftq.jobs.checking.gather import Progress
 from raftq.jobs.checking.report import CheckReport
 from raftq.text.commands import with_options

@@ -8,6 +8,7 @@ encrypted tasks only lack a feature.
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from raftq import QueueSummary
 from raftq.calls.log_names import (
     CREATE_FLAGS,
     FAILURES_LOG,
@@ -18,7 +19,6 @@ from raftq.calls.log_names import (
     SCHEDULES_LOG,
     create_command,
 )
-from raftq.client.results import QueueSummary
 from raftq.jobs.checking.deployment import Deployment
 from raftq.jobs.core.findings import Finding, Kind
 from raftq.text.commands import queue_command

@@ -12,14 +12,14 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from raftq import QueueDescription, QueueSummary
 from raftq.calls.flows.journal import FlowJournal
 from raftq.calls.flows.plan import FlowPlan, NewerPlan, PlannedCall, decode_plan
 from raftq.calls.flows.state import FlowState
 from raftq.calls.format import Call, MalformedTask, decode
 from raftq.calls.ids import JobId
-from raftq.client.client import BaseClient
+from raftq.client.internal.requests import BaseClient
 from raftq.client.message_walk import MessageWalker, WalkedMessage
-from raftq.client.results import QueueDescription, QueueSummary
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.env.offload import offload
 from raftq.errors import RaftqError

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftq.client.client import BaseClient
+from raftq.client.internal.requests import BaseClient
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.env.offload import offload
 from raftq.jobs.checking.backlog import OptionalBacklog

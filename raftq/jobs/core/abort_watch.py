@@ -21,14 +21,14 @@ from collections.abc import Callable, Container
 from contextlib import aclosing, suppress
 from typing import Final
 
+from raftq import QueueSummary
 from raftq.backoff import Backoff
 from raftq.calls.aborts import AbortLog
 from raftq.calls.job_logs import JobRef, ended_jobs, place_of, runnable_job
+from raftq.calls.queue_lookup import may_exist
 from raftq.calls.seen import MessageLocation
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import BaseMessage
 from raftq.client.message_walk import MessageStateRange
-from raftq.client.queue_lookup import may_exist
-from raftq.client.results import QueueSummary
 from raftq.endings import DELIVERY_LIMIT, TTL_EXPIRED
 from raftq.errors import QueueInStandby, QueueNotFound, RaftqError
 from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem

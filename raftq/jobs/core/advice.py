@@ -6,7 +6,7 @@ They appear in the warnings of a starting worker and in the pre-deploy check (`-
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from raftq.client.results import QueueSummary
+from raftq import QueueSummary
 from raftq.errors import InvalidArgument
 from raftq.queue_options import OPTIONS
 from raftq.text.commands import queue_command

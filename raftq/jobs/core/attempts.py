@@ -9,12 +9,12 @@ from functools import lru_cache
 from typing import Final
 
 from raftq.calls.error_texts import UNKNOWN_TASK
+from raftq import BlockingMessage
 from raftq.calls.format import Call, MalformedTask, decode, is_tick
-from raftq.client.blocking.message import BlockingMessage
-from raftq.client.message import BaseMessage, NackOptions
-from raftq.client.ports import SECOND_US
+from raftq.client.internal.deliveries import BaseMessage, NackOptions
 from raftq.env import ambient
 from raftq.jobs.core.task_options import TaskOptions
+from raftq.limits import SECOND
 from raftq.worker.jobs import JobOptions, Postponed, is_last_attempt
 from raftq.worker.logs import escape, log
 
@@ -86,7 +86,7 @@ def unknown_task_delay(call: Call, message: BaseMessage, timeout: float) -> floa
     """Return the delay before another worker tries a call that this worker cannot run; None after `timeout`."""
     sent = message.timestamp
     if is_tick(message):  # A scheduled run can be sent long after its nominal time.
-        sent = message.source.log_time_us(message.offset) / SECOND_US
+        sent = message.source.log_time_us(message.offset) / SECOND
     age = ambient.wall_seconds() - max(sent, call.run_after or 0)
     if not timeout or age >= timeout:
         return None

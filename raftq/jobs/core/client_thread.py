@@ -7,13 +7,10 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
-from raftq.client.blocking.client import BaseBlockingClient
-from raftq.client.blocking.lone_sends import DirectSendPolicy
-from raftq.client.blocking.message import BlockingMessage
-from raftq.client.client import BaseClient
-from raftq.client.lifetime import announce_outages
-from raftq.client.producing.direct import OneMessage
-from raftq.client.producing.receipts import Receipt
+from raftq import BlockingMessage, Receipt
+from raftq.client.internal.requests import BaseClient, announce_outages
+from raftq.client.internal.sending import OneMessage
+from raftq.client.internal.threads import BaseBlockingClient, DirectSendPolicy
 from raftq.env.threads import Promise
 from raftq.errors import ConnectionFailed
 

@@ -9,11 +9,11 @@ import math
 from functools import lru_cache, partial
 from typing import Any, Final
 
-from raftq.calls.grants import current_user
-from raftq.client.client import BaseClient
-from raftq.client.single_flight import SingleFlight
+from raftq.client.internal.requests import BaseClient
 from raftq.env import ambient
 from raftq.errors import AccessDenied, RaftqError
+from raftq.single_flight import SingleFlight
+from raftq.worker.grants import current_user
 from raftq.worker.logs import describe, escape, log
 
 _WARN_EVERY_SECONDS: Final = 600

@@ -10,14 +10,13 @@ from collections.abc import AsyncGenerator, Container
 from contextlib import aclosing, suppress
 from typing import Any, Final, Generic
 
+from raftq import QueueSummary
 from raftq.calls.job_logs import JobLog, JobRecord, Record, runnable_job
 from raftq.calls.progress import first_job
-from raftq.client.client import BaseClient
+from raftq.calls.queue_lookup import may_exist
+from raftq.client.internal.requests import BaseClient, router_of
+from raftq.client.internal.settings import Start
 from raftq.client.message_walk import Choice, MessageWalker
-from raftq.client.options import Start
-from raftq.client.ports import SECOND_US
-from raftq.client.queue_lookup import may_exist
-from raftq.client.results import QueueSummary
 from raftq.errors import (
     AccessDenied,
     Conflict,
@@ -27,6 +26,7 @@ from raftq.errors import (
     RaftqError,
 )
 from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem
+from raftq.limits import SECOND
 from raftq.reserved_names import FIRST_JOB_HEADER
 
 _RENEWAL_SECONDS_MAX: Final = 60.0
@@ -60,7 +60,7 @@ class LogTail(Generic[Record]):
             try:
                 async for message in reader:
                     if (record := self._log.decode(message)) is not None:
-                        yield record, message.source.log_time_us(message.offset) / SECOND_US
+                        yield record, message.source.log_time_us(message.offset) / SECOND
                     self._position = message.offset + 1
             except OffsetOutOfRange:
                 self._position = 0
@@ -151,7 +151,7 @@ class RecordRenewer(Generic[Record]):
             has_scanned = False
             try:
                 if found := await self._find():
-                    retention = found.config.get("retain_seconds_us", 0) / SECOND_US or math.inf
+                    retention = found.config.get("retain_seconds_us", 0) / SECOND or math.inf
                     pause = min(retention / _PASSES_PER_RETENTION, _RENEWAL_SECONDS_MAX)
                     has_scanned = await self._renew_older(found, retention / 2)
             except RaftqError as error:
@@ -176,7 +176,7 @@ class RecordRenewer(Generic[Record]):
         if may_remove:
             seconds = min(seconds, _REVIEW_SECONDS)
         letters = ForwardedJobs(client)
-        newest = client._router.outside.clock.wall() / SECOND_US - seconds  # noqa: SLF001
+        newest = router_of(client).outside.clock.wall() / SECOND - seconds
         async with aclosing(self._tail.read(found, follow=False)) as records:
             async for record, written_at in records:
                 if written_at > newest:

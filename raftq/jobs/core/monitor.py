@@ -12,8 +12,8 @@ from raftq.calls.aborts import abort_log
 from raftq.calls.error_texts import without_given_up
 from raftq.calls.job_logs import ApplicationInfo, JobRef, runnable_job
 from raftq.calls.progress import first_job, progress_log
-from raftq.client.client import BaseClient
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.requests import BaseClient
 from raftq.errors import RaftqError
 from raftq.jobs.core.abort_watch import AbortWatch
 from raftq.jobs.core.log_tail import RecordRenewer

@@ -21,6 +21,8 @@ from typing import Any, Final
 
 import msgspec
 
+from raftq import Producer, Receipt
+from raftq.calls.borrowed_keys import borrow_key
 from raftq.calls.format import MalformedTask, call_id_at, decode
 from raftq.calls.ids import JobId
 from raftq.calls.job_logs import call_digest
@@ -36,17 +38,12 @@ from raftq.calls.notes import (
     read_worker_notes,
 )
 from raftq.calls.ownership import labeled_prefix
+from raftq.calls.queue_lookup import may_exist
 from raftq.calls.seen import job_id_of
+from raftq.calls.stored import read_stored
 from raftq.client import tracing
-from raftq.client.borrowed_keys import borrow_key
-from raftq.client.client import BaseClient
-from raftq.client.message import BaseMessage
-from raftq.client.own_quota import may_have_storage_quota
-from raftq.client.ports import SECOND_US
-from raftq.client.producing.producer import Producer
-from raftq.client.producing.receipts import Receipt
-from raftq.client.queue_lookup import may_exist
-from raftq.client.stored import read_stored
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.requests import BaseClient
 from raftq.env import ambient
 from raftq.errors import (
     AccessDenied,
@@ -57,10 +54,11 @@ from raftq.errors import (
     Throttled,
 )
 from raftq.jobs.core.log_access import is_granted
+from raftq.jobs.core.own_quota import may_have_storage_quota
 from raftq.jobs.core.queues import provide_log
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.core.workload import TaskSchedule
-from raftq.limits import MIB
+from raftq.limits import MIB, SECOND
 from raftq.task_groups import cancel_all
 from raftq.worker.jobs import JobEnding
 from raftq.worker.logs import escape, log
@@ -263,7 +261,7 @@ class _ScheduleWriter:
             each.schedule.on_sent = partial(self._tick_sent, note, each.schedule.body)
 
     def _tick_sent(self, note: ScheduleNote, body: bytes, tick_us: int, receipt: Receipt) -> None:
-        due_at = tick_us / SECOND_US
+        due_at = tick_us / SECOND
         place = note.queue, receipt.partition, receipt.offset
         job_id = JobId(*place, call_id_at(decode(body), place, due_at))
         note.last_tick = TickNote(due_at=due_at, job_id=str(job_id))

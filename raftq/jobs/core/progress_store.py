@@ -16,11 +16,11 @@ Rules:
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from raftq import QueueSummary
 from raftq.calls.job_logs import JobRef
 from raftq.calls.progress import ProgressLog, ProgressRecord, progress_owner
+from raftq.calls.queue_lookup import may_exist
 from raftq.calls.seen import MessageLocation
-from raftq.client.queue_lookup import may_exist
-from raftq.client.results import QueueSummary
 from raftq.env import ambient
 from raftq.errors import Conflict, InvalidArgument, QueueInStandby, QueueNotFound, RaftqError
 from raftq.jobs.core.log_access import CachedPermission, warn_of_problem

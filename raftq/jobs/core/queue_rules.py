@@ -6,9 +6,8 @@ A starting worker logs these findings as warnings, and the pre-deploy check (`--
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from raftq.client.administration.existing import differences
-from raftq.client.options import read_queue_options
-from raftq.client.results import QueueDescription, QueueSummary
+from raftq import QueueDescription, QueueSummary
+from raftq.client.internal.settings import differences, read_queue_options
 from raftq.jobs.core.advice import how_to_change
 from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.queues import is_ordered_by_key, refuses_keys, uses_keys

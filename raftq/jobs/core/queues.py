@@ -15,24 +15,20 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
+from raftq import QueueClient, QueueSummary, Receipt
 from raftq.calls.format import Call, body_with_digest, level_of, shortest_body, with_names
 from raftq.calls.log_encryption import must_encrypt
 from raftq.calls.log_names import FLOWS_QUEUE
-from raftq.client.api import QueueClient
-from raftq.client.encryption import MARKED_OVERHEAD_BYTES
-from raftq.client.options import MessageOptions
-from raftq.client.ports import SECOND_US
-from raftq.client.producing.direct import OneMessage
-from raftq.client.producing.receipts import Receipt
-from raftq.client.queue_lookup import once_created
-from raftq.client.results import QueueSummary
-from raftq.client.single_flight import SingleFlight
+from raftq.calls.queue_lookup import once_created
+from raftq.client.internal.sending import OneMessage
+from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES, MessageOptions
 from raftq.env import ambient
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueExists, QueueNotFound, RaftqError
 from raftq.jobs.core.settings import Settings
-from raftq.limits import DEFAULT_MESSAGE_BYTES, DELAY_MICROS_MAX
+from raftq.limits import DEFAULT_MESSAGE_BYTES, DELAY_MICROS_MAX, SECOND
 from raftq.queue_options import KEY_OPTIONS
 from raftq.reserved_names import APPLICATION_LABEL
+from raftq.single_flight import SingleFlight
 from raftq.text.parsing import Size, parse_size
 
 REFRESH_SECONDS: Final = 10.0
@@ -43,7 +39,7 @@ NOT_ORDERED_BY_KEY: Final = (
     'with "ordering": "key"'
 )
 
-_INSTANT_SECONDS: Final = 1 / SECOND_US
+_INSTANT_SECONDS: Final = 1 / SECOND
 """The shortest delay or time to live. A value of 0 would select the queue's default."""
 
 _REFRESH_WAIT_SECONDS: Final = 2.0
@@ -293,10 +289,10 @@ def _timing(queue: QueueSummary, outgoing: OutgoingCall) -> _Timing:
     if outgoing.expires is None:
         return _Timing(delay, deliver_at)
     if deliver_at is None:
-        wait = delay or queue.config.get("delay_us", 0) / SECOND_US
+        wait = delay or queue.config.get("delay_us", 0) / SECOND
     else:
         wait = deliver_at - ambient.wall_seconds()
-    ttl = min(wait + outgoing.expires, DELAY_MICROS_MAX // SECOND_US)
+    ttl = min(wait + outgoing.expires, DELAY_MICROS_MAX // SECOND)
     if ttl <= 0:  # It has expired already, so it must not be ready even for an instant.
         return _Timing(delay=_INSTANT_SECONDS, ttl=_INSTANT_SECONDS)
     return _Timing(delay, deliver_at, ttl)

@@ -19,20 +19,19 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
+from raftq import QueueSummary, Receipt
 from raftq.backoff import Backoff
-from raftq.calls.grants import check_may_send
+from raftq.calls.borrowed_keys import borrow_key
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.client import tracing
-from raftq.client.borrowed_keys import borrow_key
-from raftq.client.client import BaseClient
-from raftq.client.producing.receipts import Receipt
-from raftq.client.results import QueueSummary
-from raftq.client.single_flight import SingleFlight
+from raftq.client.internal.requests import BaseClient
 from raftq.env import ambient
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
 from raftq.jobs.core.queues import TaskQueues, provide_log
 from raftq.jobs.core.settings import RESULTS_LOG
+from raftq.single_flight import SingleFlight
 from raftq.text.commands import queue_command
+from raftq.worker.grants import check_may_send
 from raftq.worker.logs import describe, escape, log
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=5.0)

@@ -12,12 +12,16 @@ from typing import Any, Final, Self
 import msgspec
 
 from raftq.calls.flows.plan import PLAN_BYTES_MAX
-from raftq.client.api import ClientOptions
-from raftq.client.encryption import KEYS_VARIABLE, read_keys
-from raftq.client.options import duration_us, read_queue_options
-from raftq.client.ports import SECOND_US
+from raftq.client.internal.settings import (
+    KEYS_VARIABLE,
+    ClientOptions,
+    read_keys,
+    read_queue_options,
+)
 from raftq.errors import InvalidArgument
+from raftq.limits import SECOND
 from raftq.queue_options import KEY_OPTIONS
+from raftq.text.parsing import duration_us
 from raftq.wire.control import check_queue_name
 
 RESULTS_LOG: Final = "raftq-results"
@@ -63,7 +67,7 @@ class Settings:
         values = {name: given[name] for name in own if name in given}
         values["client"] = {name: given[name] for name in _CLIENT_OPTIONS if name in given}
         for name in values.keys() & {"unknown_task_timeout", "results_ttl"}:
-            values[name] = duration_us(values[name], name) / SECOND_US
+            values[name] = duration_us(values[name], name) / SECOND
         try:
             settings = msgspec.convert(values, cls)
         except msgspec.ValidationError as error:

@@ -14,9 +14,7 @@ from typing import Any, Final, Self
 from uuid import UUID
 
 from raftq.calls.format import Call, scoped_dedup_id
-from raftq.client.options import check_names, duration_us, shown, text_bytes
-from raftq.client.ports import SECOND_US
-from raftq.client.producing.encoding import checked_key
+from raftq.client.internal.settings import checked_key
 from raftq.errors import InvalidArgument
 from raftq.jobs.core.binding import (
     SentParameters,
@@ -33,8 +31,9 @@ from raftq.jobs.core.template_fields import (
     numbered_values,
 )
 from raftq.jobs.values.value_free import value_free_text, with_value_free
-from raftq.limits import MAX_DELIVERY_LIMIT
+from raftq.limits import MAX_DELIVERY_LIMIT, SECOND
 from raftq.queue_options import OPTIONS
+from raftq.text.parsing import check_names, duration_us, shown, text_bytes
 from raftq.worker.loading import signature_of
 
 log = logging.getLogger("raftq.jobs")
@@ -66,7 +65,7 @@ class TaskOptions:
             elif name != "delivery_limit":
                 bounded_like = "max_handling_time" if name == "soft_time_limit" else name
                 high_us = OPTIONS[bounded_like].values.high
-                values[name] = duration_us(value, name, high_us=high_us) / SECOND_US
+                values[name] = duration_us(value, name, high_us=high_us) / SECOND
             elif type(value) is not int or not 1 <= value <= MAX_DELIVERY_LIMIT:
                 raise InvalidArgument(f"{name} is 1 to {MAX_DELIVERY_LIMIT}, not {shown(value)}")
         if values.get("max_handling_time") == 0:

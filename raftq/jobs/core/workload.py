@@ -6,10 +6,10 @@ The worker's startup and the pre-deploy check (`--check`) compare this descripti
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from raftq.client.ports import SECOND_US
-from raftq.client.results import QueueSummary
+from raftq import QueueSummary
 from raftq.jobs.core.queues import TaskQueues, is_ordered_by_key, level_in
 from raftq.jobs.core.task_options import DeclaredTask
+from raftq.limits import SECOND
 from raftq.worker import Schedule
 
 
@@ -61,4 +61,4 @@ class Workload(NamedTuple):
 
     def time_limit(self, queue: QueueSummary) -> float:
         """The `max_handling_time` of the queue's tasks that have none, or 0."""
-        return self.max_handling_time or queue.config.get("max_handling_time_us", 0) / SECOND_US
+        return self.max_handling_time or queue.config.get("max_handling_time_us", 0) / SECOND

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from raftq.calls.flows.journal import decode_record, now, records_key, stored_at
 from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
-from raftq.client.client import BaseClient
+from raftq.client.internal.requests import BaseClient
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.core.settings import Settings

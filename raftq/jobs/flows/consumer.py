@@ -16,6 +16,8 @@ from functools import lru_cache, partial
 from itertools import chain
 from typing import Any, Final
 
+from raftq import QueueSummary
+from raftq.calls.borrowed_keys import check_key
 from raftq.calls.flows.journal import FlowJournal
 from raftq.calls.flows.members import acked_among, by_queue
 from raftq.calls.flows.plan import NewerPlan, decode_plan
@@ -23,15 +25,10 @@ from raftq.calls.format import MalformedTask, decode
 from raftq.calls.ids import JobId
 from raftq.calls.job_logs import lend_key
 from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG
+from raftq.calls.queue_lookup import may_exist
 from raftq.client import tracing
-from raftq.client.borrowed_keys import check_key
-from raftq.client.client import BaseClient
-from raftq.client.compat.older_nodes import lacks_operation
-from raftq.client.consuming.settle import sendable
-from raftq.client.ports import SECOND_US
-from raftq.client.queue_lookup import may_exist
-from raftq.client.results import QueueSummary
-from raftq.client.waiting import MessageWaits
+from raftq.client.internal.deliveries import sendable
+from raftq.client.internal.requests import BaseClient, lacks_operation
 from raftq.env import ambient
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError, StaleReceipt
 from raftq.jobs.core.monitor import application_with
@@ -47,6 +44,8 @@ from raftq.jobs.flows.runner import FlowRunner, RunnerServices
 from raftq.jobs.flows.sending import TargetQueues
 from raftq.jobs.flows.successes import FlowSuccesses, save_dead_flows
 from raftq.jobs.outcomes import UNFINISHED, latest_outcome
+from raftq.jobs.waiting import MessageWaits
+from raftq.limits import SECOND
 from raftq.queue_options import DEFAULTS
 from raftq.task_groups import at_most, cancel_all
 from raftq.worker.logs import describe, escape, log
@@ -212,8 +211,8 @@ class FlowConsumer:
                 lend_key(client, application, queue_summary.name)
             check_key(client, queue_summary)
         visibility_us = flows.config.get("visibility_timeout_us") or _VISIBILITY_US
-        self._leases.seconds = visibility_us / SECOND_US
-        retention = results.config.get("retain_seconds_us", 0) / SECOND_US or settings.results_ttl
+        self._leases.seconds = visibility_us / SECOND
+        retention = results.config.get("retain_seconds_us", 0) / SECOND or settings.results_ttl
         services = RunnerServices(
             client=client,
             targets=self._targets,

@@ -6,12 +6,12 @@
 from collections.abc import Sequence
 from typing import Final
 
+from raftq import MessageStatus
 from raftq.calls.flows.state import FailedMember
 from raftq.calls.format import Call
 from raftq.calls.job_state import job_state
 from raftq.calls.member_errors import NAMED_MAX
-from raftq.client.administration.message_status import UNKNOWN
-from raftq.client.results import MessageStatus
+from raftq.client.internal.results import UNKNOWN
 from raftq.jobs.outcomes import JobOutcome, finished_job, outcomes_of
 
 NO_RECORD: Final = "unknown"

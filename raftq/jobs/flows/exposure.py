@@ -8,10 +8,10 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from raftq import QueueSummary
 from raftq.calls.flows.plan import FlowPlan, PlannedCall
 from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG
-from raftq.client.client import BaseClient
-from raftq.client.results import QueueSummary
+from raftq.client.internal.requests import BaseClient
 from raftq.env import ambient
 from raftq.errors import QueueNotFound
 from raftq.jobs.core.log_access import CachedPermission

@@ -10,9 +10,8 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 from raftq.calls.flows.members import FlowMember
-from raftq.client.client import BaseClient
-from raftq.client.consuming.confirmations import receipts_in
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import BaseMessage, receipts_in
+from raftq.client.internal.requests import BaseClient
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.limits import MIB
 from raftq.task_groups import cancel_all, start_task

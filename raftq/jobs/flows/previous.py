@@ -9,18 +9,18 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from raftq import MessageStatus
 from raftq.calls.flows.journal import StepResults, read_results
 from raftq.calls.format import InFlow
 from raftq.calls.ids import JobId
 from raftq.calls.progress import Progress
-from raftq.client.client import BaseClient
-from raftq.client.results import MessageStatus
-from raftq.client.single_flight import SingleFlight
+from raftq.client.internal.requests import BaseClient
 from raftq.errors import JobNotFound
 from raftq.jobs.flows.endings import NO_RECORD
 from raftq.jobs.job import Job, JobTracker
 from raftq.jobs.outcomes import FinishedJob, decode_outcome
 from raftq.limits import MIB
+from raftq.single_flight import SingleFlight
 
 _CACHED_JOBS_MIN: Final = 8
 """A narrower step costs little more to read than to check."""

@@ -19,16 +19,14 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from raftq import QueueSummary, Receipt
 from raftq.calls.flows.plan import FLOW_TASK, FlowPlan
 from raftq.calls.format import Call
 from raftq.calls.job_logs import ApplicationInfo, lend_key
 from raftq.calls.log_encryption import has_encrypted_log, has_encrypted_sibling, must_encrypt
 from raftq.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG, create_command
 from raftq.calls.ownership import by_name
-from raftq.client.client import BaseClient
-from raftq.client.producing.receipts import Receipt
-from raftq.client.results import QueueSummary
-from raftq.client.single_flight import SingleFlight
+from raftq.client.internal.requests import BaseClient
 from raftq.env import ambient
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.core.log_access import CachedPermission
@@ -37,6 +35,7 @@ from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import KEEP_RESULT, TaskRegistry
 from raftq.jobs.flows.planning import lacks_window, plan_body
 from raftq.limits import MAX_MESSAGE_BYTES
+from raftq.single_flight import SingleFlight
 from raftq.text.commands import queue_command
 
 _ASK_SECONDS: Final = 2.0

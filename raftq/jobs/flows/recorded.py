@@ -8,11 +8,11 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from raftq import MessageStatus
 from raftq.calls.flows.plan import FLOW_TASK, FlowPlan
 from raftq.calls.flows.state import FailedMember
 from raftq.calls.format import InFlow
 from raftq.calls.progress import Progress
-from raftq.client.results import MessageStatus
 from raftq.endings import CANCELLED, REJECTED
 from raftq.errors import Timeout
 from raftq.jobs.core.queues import OutgoingCall

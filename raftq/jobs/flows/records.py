@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftq.calls.flows.plan import PlannedCall
-from raftq.client.client import BaseClient
-from raftq.client.message import BaseMessage
+from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.requests import BaseClient
 from raftq.errors import RaftqError
 from raftq.limits import KIB
 

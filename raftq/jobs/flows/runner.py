@@ -32,9 +32,8 @@ from raftq.calls.flows.members import FlowMember, find_in_doubt, record_found
 from raftq.calls.flows.plan import FLOW_TASK, FlowPlan
 from raftq.calls.flows.state import Blocked, Died, Reported, Retried, Unrecorded, Waiting
 from raftq.calls.log_names import FLOWS_QUEUE
-from raftq.client.client import BaseClient
-from raftq.client.consuming.settle import sendable
-from raftq.client.waiting import MessageWaits
+from raftq.client.internal.deliveries import sendable
+from raftq.client.internal.requests import BaseClient
 from raftq.endings import REJECTED
 from raftq.errors import AccessDenied, Conflict, QueueFull, RaftqError
 from raftq.jobs.core.result_log import ResultLog
@@ -44,6 +43,7 @@ from raftq.jobs.flows.requeues import LeaveToOthers
 from raftq.jobs.flows.sending import CannotSend, FlowCalls, InDoubt, SentPart, TargetQueues, Unsent
 from raftq.jobs.flows.successes import FlowSuccesses, RemainingMembers
 from raftq.jobs.outcomes import JobOutcome, decode_outcome, without_shape
+from raftq.jobs.waiting import MessageWaits
 from raftq.worker.logs import describe, escape, log
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=15.0)

@@ -23,6 +23,8 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from raftq import QueueSummary, Receipt
+from raftq.calls.borrowed_keys import check_key
 from raftq.calls.flows.journal import FlowJournal, now
 from raftq.calls.flows.members import FlowMember, by_queue, members_of
 from raftq.calls.flows.plan import FLOW_TASK, FlowPlan, PlannedCall
@@ -30,12 +32,8 @@ from raftq.calls.flows.state import Intent, MemberReceipts, Sent, seconds_to_res
 from raftq.calls.format import InFlow
 from raftq.calls.member_errors import MemberErrors
 from raftq.client import tracing
-from raftq.client.borrowed_keys import check_key
-from raftq.client.client import BaseClient
-from raftq.client.ports import SECOND_US
-from raftq.client.producing.outgoing import BATCH_SHARE
-from raftq.client.producing.receipts import Receipt
-from raftq.client.results import QueueSummary
+from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.sending import BATCH_SHARE
 from raftq.errors import (
     AccessDenied,
     InvalidArgument,
@@ -52,6 +50,7 @@ from raftq.jobs.flows.exposure import ExposureCheck
 from raftq.jobs.flows.leases import FlowLease
 from raftq.jobs.flows.planning import lacks_window, outgoing_of
 from raftq.jobs.on_failure import call_bytes_max
+from raftq.limits import SECOND
 from raftq.task_groups import together
 from raftq.worker.logs import describe
 
@@ -242,7 +241,7 @@ class FlowCalls:
     async def _send_part(
         self, step: int, members: list[int], queues: dict[str, QueueSummary]
     ) -> None:
-        window = min(queue.config["dedup_window_us"] for queue in queues.values()) / SECOND_US
+        window = min(queue.config["dedup_window_us"] for queue in queues.values()) / SECOND
         journal = self._journal
         if self._may_have_lost_records() and self._age() > window / 2:
             raise CannotSend(_JOURNAL_LOST)

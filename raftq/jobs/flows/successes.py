@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from raftq import MessageStatus, QueueSummary
 from raftq.calls.flows.journal import FlowJournal, now
 from raftq.calls.flows.members import FlowMember, members_of, statuses_of
 from raftq.calls.flows.plan import FlowPlan, NewerPlan, decode_plan
@@ -22,9 +23,8 @@ from raftq.calls.ids import JobId
 from raftq.calls.job_logs import ApplicationInfo
 from raftq.calls.job_state import needs_records
 from raftq.calls.log_names import FLOWS_QUEUE
-from raftq.client.client import BaseClient
+from raftq.client.internal.requests import BaseClient
 from raftq.client.message_walk import MessageWalker
-from raftq.client.results import MessageStatus, QueueSummary
 from raftq.errors import MessageTooLarge, RaftqError
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.flows.endings import NO_RECORD, any_success, ending_of

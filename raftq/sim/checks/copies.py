@@ -36,14 +36,9 @@ from typing import Any, Final, NamedTuple
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.client.producing.receipts import Receipt
-from raftq.client.results import (
-    DEFAULT_SUBSCRIPTION,
-    DeadLetter,
-    QueueDescription,
-    SubscriptionCounts,
-)
+from raftq.client.results import DeadLetter, QueueDescription, SubscriptionCounts
 from raftq.errors import Conflict, OffsetOutOfRange
-from raftq.ids import Partition
+from raftq.ids import DEFAULT_SUBSCRIPTION, Partition
 from raftq.queue.config import BY_KEY, BY_TIME, QueueConfig
 from raftq.queue.delivery_limits import DeliveryLimits, KeyLimits, limits_of
 from raftq.queue_options import DELIVERY_OPTIONS, OPTIONS

@@ -8,8 +8,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from raftq.client.results import DEFAULT_SUBSCRIPTION, MessageStatus
-from raftq.ids import GroupId, Partition, QueueId
+from raftq.client.results import MessageStatus
+from raftq.ids import DEFAULT_SUBSCRIPTION, GroupId, Partition, QueueId
 from raftq.queue.administration.statuses import UNKNOWN, StatusFields, statuses
 from raftq.queue.machine import QueueMachine
 from raftq.sim.checks.replication import ViolationError

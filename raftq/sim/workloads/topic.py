@@ -23,9 +23,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from raftq.calls.returning import copies_of
 from raftq.client.client import AsyncClient
 from raftq.client.message import BaseMessage
-from raftq.client.returning import copies_of
 from raftq.errors import AccessDenied, UnsupportedVersion
 from raftq.ids import QueueId
 from raftq.queue.config import DEFAULT_SUBSCRIPTION

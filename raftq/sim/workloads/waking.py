@@ -10,8 +10,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from raftq.calls.waking import MessageWaker
 from raftq.client.client import AsyncClient
-from raftq.client.waking import MessageWaker
 from raftq.errors import InvalidArgument, QueueFull, UnsupportedVersion
 from raftq.limits import SECOND
 from raftq.metadata import Queue

@@ -8,10 +8,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftq.archive.repository import ArchiveRepository
-from raftq.client.options import OFFSET_MAX
 from raftq.client.partitions import PartitionClient
 from raftq.client.results import require_complete
 from raftq.errors import InvalidArgument
+from raftq.limits import OFFSET_MAX
 from raftq.spark.backups.location import BackupLocation, find_backup
 from raftq.spark.connection import Connection
 from raftq.spark.opening import open_source

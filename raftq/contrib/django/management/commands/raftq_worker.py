@@ -16,8 +16,6 @@ from django import db
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 
-from raftq.client.filter_text import parse_filter_flags
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.contrib.django.backend import RaftqBackend, raftq_backends
 from raftq.contrib.django.declared import tasks_of
 from raftq.contrib.django.deployment import DjangoDeployment, cache_findings
@@ -31,6 +29,8 @@ from raftq.env.signals import survive_hangup
 from raftq.env.stdio import prepare_streams
 from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument, RaftqError
+from raftq.filters.text import parse_filter_flags
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.jobs.checking.assess import assess
 from raftq.jobs.checking.gather import gather
 from raftq.jobs.core.findings import warn_of

@@ -9,17 +9,18 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from raftq import levels
-from raftq.client.administration.positions import (
+from raftq.client.internal.requests import (
+    BaseClient,
     NamedMessage,
+    QueueInfo,
     QueuePosition,
     locate,
+    older_nodes,
     read_references,
+    router_of,
 )
-from raftq.client.client import BaseClient
-from raftq.client.compat import older_nodes
-from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import ProtocolError, QueueNotFound
+from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.limits import MAX_WOKEN_MESSAGES
 from raftq.partial_effects import after_effect
 from raftq.wire import operations as ops
@@ -54,7 +55,7 @@ class MessageWaker:
         self.is_paused = False
         self.raised_groups: set[int] = set()
         """The Raft groups whose feature level it has raised, or would raise."""
-        self._router = client._router  # noqa: SLF001 - a part of the client, outside its public API.
+        self._router = router_of(client)
         self._seconds = client.timeout
         self._name = queue
         self._subscription = subscription

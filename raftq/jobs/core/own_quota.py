@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from raftq.client.client import BaseClient
+from raftq.client.internal.requests import BaseClient, router_of
 from raftq.wire import operations as ops
 
 
@@ -11,5 +11,5 @@ async def may_have_storage_quota(client: BaseClient[Any]) -> bool:
 
     An older node does not say, so there it is True for any user of a secured cluster.
     """
-    caller = await client._router.call(ops.WHOAMI(), client.timeout)  # noqa: SLF001 - a part of the client, outside its public API.
+    caller = await router_of(client).call(ops.WHOAMI(), client.timeout)
     return caller.get("has_storage_quota", caller["name"] is not None)

@@ -4,14 +4,10 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Final
 
+from raftq import QueueClient, QueueSummary
 from raftq.backoff import Backoff
-from raftq.client.api import QueueClient
-from raftq.client.client import BaseClient
-from raftq.client.compat.older_nodes import lacks_operation
-from raftq.client.results import (
-    POSSIBLY_INCOMPLETE,
-    QueueSummary,
-)
+from raftq.client.internal.requests import BaseClient, lacks_operation, router_of
+from raftq.client.internal.results import POSSIBLY_INCOMPLETE
 from raftq.errors import NoQuorum, RaftqError
 from raftq.wire import operations as ops
 
@@ -28,7 +24,7 @@ async def may_exist(client: BaseClient[Any], name: str, *, accepts_stale: bool =
     """
     request = ops.QUEUE_NAMES(prefix=name, after="", limit=1)
     try:
-        reply = await client._router.call(request, client.timeout)  # noqa: SLF001 - a part of the client.
+        reply = await router_of(client).call(request, client.timeout)
     except RaftqError as error:
         if not lacks_operation(error):
             raise

@@ -10,9 +10,10 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftq.client.client import AsyncClient
-from raftq.client.compat import older_nodes
-from raftq.client.message import BaseMessage, detach
+from raftq import AsyncClient
+from raftq.client.internal.deliveries import BaseMessage, detach
+from raftq.client.internal.reading import READ_BYTES
+from raftq.client.internal.requests import older_nodes, router_of
 from raftq.client.message_walk import (
     MessageStateRange,
     MessageWalker,
@@ -20,11 +21,8 @@ from raftq.client.message_walk import (
     UnreadableMessages,
     WalkedMessage,
 )
-from raftq.client.options import OFFSET_MAX
-from raftq.client.ports import SECOND_US
-from raftq.client.reading.requests import READ_BYTES
 from raftq.errors import ProtocolError, RaftqError
-from raftq.limits import MIB
+from raftq.limits import MIB, OFFSET_MAX, SECOND
 
 MAX_MESSAGES: Final = 50_000
 MAX_BYTES: Final = 64 * MIB
@@ -87,7 +85,7 @@ class MessageBrowser:
 
     def __init__(self, client: AsyncClient, queue: str, subscription: str) -> None:
         self._client = client
-        self._router = client._router  # noqa: SLF001 - a part of the client, outside its public API.
+        self._router = router_of(client)
         self._queue = queue
         self._subscription = subscription
         self._page = SearchPage()
@@ -113,7 +111,7 @@ class MessageBrowser:
             read_bytes=READ_BYTES,
         )
         now = router.outside.clock.monotonic
-        deadline = now() + MAX_SECONDS * SECOND_US
+        deadline = now() + MAX_SECONDS * SECOND
         async with aclosing(self._scan(walk, start, last_partition, states)) as steps:
             async for position, peeked in steps:
                 is_spent = page.examined >= MAX_MESSAGES or self._bytes >= MAX_BYTES
@@ -208,7 +206,7 @@ def _peeked(found: WalkedMessage, problem: str) -> PeekedMessage:
         message=found.message,
         state=row.state,
         delivery_count=row.delivery_count,
-        until=row.until_us / SECOND_US,
+        until=row.until_us / SECOND,
         problem=problem,
         is_retry=_is_retry(row),
         error=row.error,

@@ -5,7 +5,7 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from typing import Final
 
-from raftq.client.results import QueueDescription
+from raftq import QueueDescription
 from raftq.errors import RaftqError
 from raftq.text.commands import raftq_command
 

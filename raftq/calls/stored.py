@@ -2,14 +2,12 @@
 
 from typing import Any, Final, NamedTuple
 
+from raftq import Receipt
 from raftq.batch import Batch
-from raftq.client.client import BaseClient
-from raftq.client.message import BaseMessage, BatchSource, messages_of
-from raftq.client.producing.outgoing import stored_batch
-from raftq.client.producing.receipts import Receipt, receipt_at
-from raftq.client.reading.absent import AbsentOffsets
-from raftq.client.reading.partition import reader_target
-from raftq.client.reading.requests import QueueReads
+from raftq.client.internal.deliveries import BaseMessage, BatchSource, messages_of
+from raftq.client.internal.reading import AbsentOffsets, QueueReads, reader_target
+from raftq.client.internal.requests import BaseClient, router_of
+from raftq.client.internal.sending import receipt_at, stored_batch
 from raftq.ids import Offset, Partition
 
 _READ_BYTES: Final = 64 * 1024
@@ -30,7 +28,7 @@ async def read_stored(
     client: BaseClient[Any], queue: str, *, partition: int, offset: int
 ) -> StoredMessage | None:
     """Return the decrypted message at a position, or None if the log lacks it. Raises: RaftqError."""
-    router = client._router  # noqa: SLF001 - a part of the client, outside its public API.
+    router = router_of(client)
     info = await router.recent_queue(queue, client.timeout)
     if partition >= len(info.groups):
         return None
@@ -63,7 +61,7 @@ class StoredBodies:
     """
 
     def __init__(self, client: BaseClient[Any], queue: str, partition: int) -> None:
-        self._router = client._router  # noqa: SLF001 - a part of the client, outside its public API.
+        self._router = router_of(client)
         self._seconds = client.timeout
         self._queue = queue
         self._partition = Partition(partition)

@@ -17,16 +17,21 @@ Rules:
 from collections.abc import Callable
 from typing import Final, Generic, NamedTuple
 
-from raftq.client.message import AnyMessage
-from raftq.client.ports import SECOND_US
-from raftq.client.reading.partition import PartitionReader, ReaderStart, UnpackSettings
-from raftq.client.reading.requests import READ_BYTES, QueueReads
-from raftq.client.transport.routing import Router
+from raftq.client.internal.deliveries import AnyMessage
+from raftq.client.internal.reading import (
+    READ_BYTES,
+    PartitionReader,
+    QueueReads,
+    ReaderStart,
+    UnpackSettings,
+)
+from raftq.client.internal.requests import Router
 from raftq.errors import QueueNotFound
 from raftq.ids import Partition, QueueId
+from raftq.limits import SECOND
 from raftq.wire.reading import LATEST
 
-BOOKMARK_US: Final = 3 * SECOND_US
+BOOKMARK_US: Final = 3 * SECOND
 BOOKMARKS_MAX: Final = 16
 _OVERHEAD_BYTES: Final = 256
 """About what a message's key, headers and batch header add to its body."""

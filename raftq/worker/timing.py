@@ -9,12 +9,11 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim
 
-from raftq.client.options import duration_us, shown
-from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument
-from raftq.text.parsing import Duration
+from raftq.limits import SECOND
+from raftq.text.parsing import Duration, duration_us, shown
 
-_EVERY_US_MIN: Final = SECOND_US // 10
+_EVERY_US_MIN: Final = SECOND // 10
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 
@@ -32,7 +31,7 @@ class Timing:
         if cron is not None:
             self._cron, self._seconds_us = _read_cron(cron)
         self.cron = cron
-        self.every = self._every_us / SECOND_US or None
+        self.every = self._every_us / SECOND or None
 
     def __str__(self) -> str:
         if self.every is None:
@@ -53,7 +52,7 @@ class Timing:
         if self._cron is None:
             return (time_us // self._every_us + 1) * self._every_us
         # Only with five fields does cronsim keep a fixed time through daylight saving time.
-        minutes = CronSim(self._cron, self.local_time(time_us - 60 * SECOND_US))
+        minutes = CronSim(self._cron, self.local_time(time_us - 60 * SECOND))
         ticks = (start + each for start in map(micros_of, minutes) for each in self._seconds_us)
         # Within an hour that repeats, cronsim starts with the ticks of its first pass.
         return next(tick for tick in ticks if tick > time_us)
@@ -103,4 +102,4 @@ def _read_cron(cron: str) -> tuple[str, list[int]]:
             f"cron {shown(cron)} is not valid: {reason}. Give the minute, hour, day of the month, "
             'month and day of the week, such as "0 6 * * 1-5"'
         ) from None
-    return " ".join(cron.split()[-5:]), [each * SECOND_US for each in sorted(parsed.seconds)]
+    return " ".join(cron.split()[-5:]), [each * SECOND for each in sorted(parsed.seconds)]

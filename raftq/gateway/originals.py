@@ -5,9 +5,9 @@ The SQS gateway uses it to tell whether a send to a FIFO queue repeats an earlie
 
 from typing import NamedTuple
 
+from raftq import AsyncClient
 from raftq.batch import dedup_hash
-from raftq.client.client import AsyncClient
-from raftq.client.compat import older_nodes
+from raftq.client.internal.requests import older_nodes, router_of
 from raftq.errors import InvalidArgument, ProtocolError, UnsupportedVersion
 from raftq.placement.partitioner import partition_for
 from raftq.wire import operations as ops
@@ -30,7 +30,7 @@ async def find_original(
 
     Raises: RaftqError.
     """
-    router = client._router  # noqa: SLF001 - a part of the client, outside its public API.
+    router = router_of(client)
     info = await router.queue(queue, client.timeout)
     partition = partition_for(key, len(info.groups))
     request = ops.FIND_ORIGINAL(

@@ -6,13 +6,13 @@ headers against the filter that the subscription had at the time.
 
 from typing import Final
 
-from raftq.client.administration.filter_changes import changed_filter
-from raftq.client.browse import FINISHED, PeekedMessage
-from raftq.client.client import AsyncClient
+from raftq import AsyncClient
+from raftq.client.internal.requests import changed_filter, router_of
 from raftq.endings import FILTERED
 from raftq.errors import RaftqError
 from raftq.filters import Filter, encode_filter
 from raftq.filters.periods import FilterHistory
+from raftq.gateway.ui.browse import FINISHED, PeekedMessage
 
 _REQUEST_SECONDS: Final = 2.0
 
@@ -23,7 +23,7 @@ class FilterMarker:
     def __init__(
         self, client: AsyncClient, queue: str, subscription: str, wanted: Filter | None
     ) -> None:
-        self._router = client._router  # noqa: SLF001
+        self._router = router_of(client)
         self._queue = queue
         self._subscription = subscription
         self._text = encode_filter(wanted)

@@ -6,8 +6,8 @@ Its main use is to encrypt an application's auxiliary logs with the key of the a
 from collections.abc import Iterable
 from typing import Any
 
-from raftq.client.client import BaseClient
-from raftq.client.results import QueueSummary
+from raftq import QueueSummary
+from raftq.client.internal.requests import BaseClient, router_of
 
 
 def borrow_key(client: BaseClient[Any], queue: str, lenders: Iterable[str]) -> None:
@@ -15,15 +15,15 @@ def borrow_key(client: BaseClient[Any], queue: str, lenders: Iterable[str]) -> N
 
     A forked child has a new keyring, so call this before each send.
     """
-    client._router.keyring.borrow(queue, lenders)  # noqa: SLF001 - a part of the client, outside its public API.
+    router_of(client).keyring.borrow(queue, lenders)
 
 
 def check_key(client: BaseClient[Any], queue: QueueSummary) -> None:
     """Find out without a send whether the client has the queue's key. Raises: AccessDenied."""
     is_encrypted = bool(queue.config.get("encrypted"))
-    client._router.keyring.sealer(queue.name, is_encrypted=is_encrypted)  # noqa: SLF001
+    router_of(client).keyring.sealer(queue.name, is_encrypted=is_encrypted)
 
 
 def names_with_keys(client: BaseClient[Any]) -> set[str]:
     """Return the queues for which the client has a key, of their own or borrowed."""
-    return client._router.keyring.names()  # noqa: SLF001
+    return router_of(client).keyring.names()

@@ -9,11 +9,10 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
-from raftq.client.client import BaseClient
-from raftq.client.compat.older_nodes import lacks_operation
-from raftq.client.single_flight import SingleFlight
+from raftq.client.internal.requests import BaseClient, lacks_operation
 from raftq.errors import AccessDenied, RaftqError
 from raftq.security.permissions import UNRESTRICTED, User
+from raftq.single_flight import SingleFlight
 from raftq.text.commands import raftq_command
 
 

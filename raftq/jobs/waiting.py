@@ -17,25 +17,27 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from raftq.client.administration.message_status import (
-    UNFINISHED,
-    UNKNOWN,
+from raftq import MessageStatus, Receipt
+from raftq.client.internal.requests import (
+    BaseClient,
+    MessageReference,
+    QueueInfo,
+    ResponseWait,
+    Router,
     StatusLookup,
     check_positions,
+    locate,
+    older_nodes,
+    pause_before,
+    read_references,
+    resolve,
+    router_of,
     status_of,
 )
-from raftq.client.administration.positions import MessageReference, locate, read_references
-from raftq.client.client import BaseClient
-from raftq.client.compat import older_nodes
-from raftq.client.ports import SECOND_US
-from raftq.client.producing.receipts import Receipt
-from raftq.client.results import DEFAULT_SUBSCRIPTION, MessageStatus
-from raftq.client.transport.connection import ResponseWait, resolve
-from raftq.client.transport.queue_info import QueueInfo
-from raftq.client.transport.retry import pause_before
-from raftq.client.transport.routing import Router
+from raftq.client.internal.results import UNFINISHED, UNKNOWN
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound, RaftqError, Timeout
-from raftq.ids import QueueId
+from raftq.ids import DEFAULT_SUBSCRIPTION, QueueId
+from raftq.limits import SECOND
 from raftq.wire import cbor
 from raftq.wire import operations as ops
 from raftq.wire.errors import WIRE_ERRORS
@@ -87,7 +89,7 @@ class MessageWaits:
         return await self._join(queue, receipt, until_finished=False)
 
     async def _join(self, queue: str, receipt: Receipt, *, until_finished: bool) -> MessageStatus:
-        router = self._client._router  # noqa: SLF001 - a part of the client, outside its public API.
+        router = router_of(self._client)
         [reference] = read_references(receipt)
         check_positions([reference])
         subject = _WaitTarget(router, queue, receipt.partition, until_finished)
@@ -158,7 +160,7 @@ class _WaitGroup:
             except WIRE_ERRORS as error:
                 if isinstance(error, RaftqError) and not error.retriable:
                     raise
-                await asyncio.sleep(pause_before(self._router.outside, failures, error) / SECOND_US)
+                await asyncio.sleep(pause_before(self._router.outside, failures, error) / SECOND)
                 failures += 1
             else:
                 failures = 0
@@ -238,7 +240,7 @@ class _WaitGroup:
             partition=partition,
             id=queue.id,
             offsets=ops.pack_offsets(offsets),
-            wait_us=wait_seconds * SECOND_US,
+            wait_us=wait_seconds * SECOND,
         )
         response: asyncio.Future[Frame] = self._loop.create_future()
         body = cbor.encode(request)

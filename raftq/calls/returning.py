@@ -20,13 +20,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from raftq import QueueDescription
 from raftq.batch import HeaderValue, encode_headers
 from raftq.batch.returned import addressee_of, marker_for
-from raftq.client.message import BaseMessage
-from raftq.client.ports import SECOND_US
-from raftq.client.results import QueueDescription
+from raftq.client.internal.deliveries import BaseMessage
 from raftq.errors import RaftqError
 from raftq.filters import Matcher, encode_filter
+from raftq.limits import SECOND
 from raftq.queue_options import FILTERS_KEY
 from raftq.reserved_names import DEAD_HEADER_PREFIX, FOREIGN_HEADER, RETURNED_HEADER, is_copied
 
@@ -139,7 +139,7 @@ def _build_copies(
         may_supersede = letter.key and config.get("keep_last")
         if subscription and is_one_of_several and not may_supersede:
             headers[RETURNED_HEADER] = marker_for(subscription, queue=queue, time_us=now_us)
-            copy = DeadLetterCopy(headers, now_us / SECOND_US, subscription)
+            copy = DeadLetterCopy(headers, now_us / SECOND, subscription)
         else:
             copy = DeadLetterCopy(headers, None, subscription)
         copies[letter] = filters.check_filters(copy, is_exclusive=is_exclusive) if filters else copy
