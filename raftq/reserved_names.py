@@ -296,7 +296,9 @@ NO_HANDLER_ERROR_PREFIX: Final = _declare(ReservedName(
 
 # fmt: on
 
-LONG_RUNNING_EXPLANATION: Final = "They are flows, which stay in flight while they wait for their jobs"
+LONG_RUNNING_EXPLANATION: Final = (
+    "They are flows, which stay in flight while they wait for their jobs"
+)
 """What `raftq queue why` says of the long-running messages in flight."""
 
 DEAD_QUEUE_HEADER: Final = DEAD_HEADER_PREFIX + "queue"

@@ -12,7 +12,6 @@ Formats and names
     ids          the id of a job
     names        parses the ids and positions by which users name a message
     job_state    decides a job's state from its status and its records
-    error_texts  the texts that mark a job's error as a wait, a crash or given up
     flow_queues  recognizes a queue of flows by its name
     seen         a job together with its message
     task_names   two functions that earlier releases offered

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from typing import Final, NamedTuple
 
-from raftq.calls.flow_queues import holds_flows
 from raftq import AsyncClient
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.format import Call
 from raftq.calls.ids import JobId, not_found
 from raftq.calls.job_state import JobState, latest_record, state_of

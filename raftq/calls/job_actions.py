@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from raftq.calls.flow_queues import holds_flows
 from raftq import AsyncClient
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.flows.overview import has_begun, holds_plan
 from raftq.calls.flows.retry import FlowRetry, grants_to_retry, plan_retry, prepare_retry
 from raftq.calls.forwarded import check_removal, open_return, return_from_log

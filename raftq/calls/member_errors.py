@@ -10,9 +10,8 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, Self
 
-from raftq.calls.error_texts import without_given_up
-from raftq.calls.flow_queues import holds_flows
 from raftq import DeadLetter, MessageStatus
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.format import call_id
 from raftq.calls.ids import JobId
 from raftq.calls.job_logs import ApplicationInfo
@@ -26,6 +25,7 @@ from raftq.client.internal.requests import BaseClient
 from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied, RaftqError
 from raftq.security.permissions import User
+from raftq.worker.error_texts import without_given_up
 from raftq.worker.grants import current_user
 
 NAMED_MAX: Final = 3

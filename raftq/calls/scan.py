@@ -10,8 +10,8 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftq.calls.flow_queues import holds_flows
 from raftq import AsyncClient, QueueStats
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.job_state import state_of
 from raftq.calls.log_names import is_application_log
 from raftq.calls.member_errors import MemberErrors

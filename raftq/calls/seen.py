@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 
 from raftq import Attempt, DeadLetter
 from raftq.calls.decoding import TOO_LARGE, decoded_bytes
-from raftq.calls.error_texts import UNKNOWN_TASK, is_given_up
 from raftq.calls.flow_queues import holds_flows
 from raftq.calls.format import Call, call_id_at
 from raftq.calls.ids import JobId
@@ -24,6 +23,7 @@ from raftq.failures import failures_before_death, is_failure
 from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.limits import MAX_QUEUE_NAME, MAX_REASON_BYTES, MAX_SHOWN_NESTING, SECOND
 from raftq.reserved_names import DEAD_HEADER_PREFIX
+from raftq.worker.error_texts import UNKNOWN_TASK, is_given_up
 
 STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
 """The states of a job that has not finished, or that is dead and can be retried."""

@@ -9,7 +9,6 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from raftq import MessageStatus
 from raftq.calls.aborts import WAIT_SECONDS
-from raftq.calls.error_texts import without_given_up
 from raftq.calls.flows.plan import FlowPlan
 from raftq.calls.format import InFlow
 from raftq.calls.progress import Progress
@@ -21,6 +20,7 @@ from raftq.jobs.running import warn_if_waiting_in_task
 from raftq.jobs.values.hints import ANY
 from raftq.limits import SECOND
 from raftq.text.parsing import Duration, duration_us
+from raftq.worker.error_texts import without_given_up
 
 Result = TypeVar("Result")
 Result_co = TypeVar("Result_co", covariant=True)

@@ -12,7 +12,6 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 import msgspec
 
-from raftq.calls.error_texts import without_given_up
 from raftq import MessageStatus
 from raftq.calls.ids import not_found
 from raftq.calls.job_state import job_state, latest_record, state_of
@@ -24,6 +23,7 @@ from raftq.errors import JobFailed, JobNotFound, MessageTooLarge, RaftqError
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.results import may_name_class, read_result, write_result
 from raftq.jobs.values.value_free import class_names, describe_without_values
+from raftq.worker.error_texts import without_given_up
 from raftq.worker.logs import describe, escape, log
 
 _UNSTORABLE: Final = "unstorable_result"

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftq.calls.error_texts import as_given_up, is_given_up
 from raftq import MessageStatus
 from raftq.calls.flows.plan import FlowPlan
 from raftq.calls.format import InFlow, decode
@@ -64,6 +63,7 @@ from raftq.jobs.sizes import check_call_size
 from raftq.limits import SECOND
 from raftq.text.parsing import duration_us
 from raftq.worker.control import is_abort
+from raftq.worker.error_texts import as_given_up, is_given_up
 from raftq.worker.hooks import Hooks
 from raftq.worker.logs import describe
 

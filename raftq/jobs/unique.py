@@ -32,7 +32,6 @@ from msgspec.structs import replace
 
 from raftq import MessageStatus, QueueSummary, Receipt
 from raftq.calls.aborts import abort_log
-from raftq.calls.error_texts import UNKNOWN_TASK
 from raftq.calls.format import MalformedTask, decode, encode, scoped_dedup_id
 from raftq.calls.seen import MessageLocation
 from raftq.calls.stored import StoredBodies
@@ -57,6 +56,7 @@ from raftq.jobs.tokens import TokenHistory, TokenLog, UniqueToken, new_token
 from raftq.limits import SECOND
 from raftq.partial_effects import after_effect
 from raftq.task_groups import together
+from raftq.worker.error_texts import UNKNOWN_TASK
 from raftq.worker.grants import CheckedGrants, NeededGrant
 
 _RACES_MAX: Final = 3

@@ -15,7 +15,6 @@ from typing import Any, Final, Protocol, runtime_checkable
 
 from raftq import Consumer
 from raftq.backoff import Backoff
-from raftq.calls.error_texts import WORKER_DIED, as_given_up
 from raftq.client import tracing
 from raftq.client.internal.deliveries import (
     BaseMessage,
@@ -35,6 +34,7 @@ from raftq.text.parsing import duration_us
 from raftq.worker import failures
 from raftq.worker.burst import BurstWaiter
 from raftq.worker.control import JobControl
+from raftq.worker.error_texts import WORKER_DIED, as_given_up
 from raftq.worker.expiry import expiry, own_expiry
 from raftq.worker.health import QueueJobs, WorkerHealth
 from raftq.worker.jobs import (

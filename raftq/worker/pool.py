@@ -27,7 +27,6 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from raftq.backoff import Backoff
-from raftq.calls.error_texts import HANDLER_DIED
 from raftq.client.internal.deliveries import (
     ISOLATION_SECONDS,
     BaseMessage,
@@ -39,6 +38,7 @@ from raftq.errors import InvalidArgument, StaleReceipt
 from raftq.worker import channel
 from raftq.worker.control import Report
 from raftq.worker.dispatch import NOT_STARTED, DispatchedJob, KilledOutcome, Outcome
+from raftq.worker.error_texts import HANDLER_DIED
 from raftq.worker.failures import log_loss
 from raftq.worker.handlers import CANCEL_SECONDS
 from raftq.worker.jobs import ProcessDied

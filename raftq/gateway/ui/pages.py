@@ -10,8 +10,8 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Any, Final
 
-from raftq.calls.flow_queues import holds_flows
 from raftq import KeyBacklog, QueueStats, Reason, SubscriptionStats
+from raftq.calls.flow_queues import holds_flows
 from raftq.calls.log_names import is_application_log
 from raftq.client.internal.results import is_possibly_incomplete, without_unused_backlog
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, Timeout

@@ -8,13 +8,13 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
-from raftq.calls.error_texts import UNKNOWN_TASK
 from raftq import BlockingMessage
 from raftq.calls.format import Call, MalformedTask, decode, is_tick
 from raftq.client.internal.deliveries import BaseMessage, NackOptions
 from raftq.env import ambient
 from raftq.jobs.core.task_options import TaskOptions
 from raftq.limits import SECOND
+from raftq.worker.error_texts import UNKNOWN_TASK
 from raftq.worker.jobs import JobOptions, Postponed, is_last_attempt
 from raftq.worker.logs import escape, log
 

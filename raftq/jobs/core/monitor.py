@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import Any
 
 from raftq.calls.aborts import abort_log
-from raftq.calls.error_texts import without_given_up
 from raftq.calls.job_logs import ApplicationInfo, JobRef, runnable_job
 from raftq.calls.progress import first_job, progress_log
 from raftq.client.internal.deliveries import BaseMessage
@@ -20,6 +19,7 @@ from raftq.jobs.core.log_tail import RecordRenewer
 from raftq.jobs.core.progress_store import AttemptProgress, CheckedProgressLog
 from raftq.jobs.core.settings import Settings
 from raftq.task_groups import together
+from raftq.worker.error_texts import without_given_up
 from raftq.worker.monitoring import AbortNack
 
 

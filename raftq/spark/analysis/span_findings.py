@@ -10,7 +10,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from raftq.calls.error_texts import UNKNOWN_TASK
 from raftq.calls.flow_queues import holds_flows
 from raftq.endings import KEY_DELETED, OVERFLOW, PURGED, RETENTION, SUPERSEDED, TTL_EXPIRED
 from raftq.spark.analysis import figures
@@ -35,6 +34,7 @@ from raftq.spark.analysis.problems import (
     Problem,
 )
 from raftq.spark.analysis.queue_limits import LimitsChange
+from raftq.worker.error_texts import UNKNOWN_TASK
 
 _FAILED_SHARE: Final = 0.1
 """Fewer failed attempts than this are what retries are for."""

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Final
 
-from raftq.calls.error_texts import UNKNOWN_TASK
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Bucket, CloseUp
 from raftq.spark.analysis.causes import load
@@ -24,6 +23,7 @@ from raftq.spark.analysis.causes.evidence import (
 )
 from raftq.spark.analysis.causes.kinds import JOBS_FAILED, JOBS_POSTPONED, Cause
 from raftq.spark.analysis.phases import pick
+from raftq.worker.error_texts import UNKNOWN_TASK
 
 _TRANSIENT_FACTOR: Final = 2
 """Transient errors come in clumps, so only those beyond this multiple of their usual share count."""
