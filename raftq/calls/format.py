@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, TypedDict
 
 import msgspec
 
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.reserved_names import SCHEDULE_HEADER
 
 PRIORITY_MAX: Final = 100

@@ -21,7 +21,7 @@ from raftq import AsyncClient
 from raftq.calls.names import sqs_id_at
 from raftq.calls.reading import flows_in
 from raftq.calls.returns import SHOWN_DEDUP_ID, DeadLetterReturner, Kept, Sent
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import router_of
 from raftq.client.message_walk import MessageWalker, WalkedMessage
 from raftq.errors import InvalidArgument

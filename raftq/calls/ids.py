@@ -10,7 +10,7 @@ import re
 from typing import Final, NamedTuple, Self
 
 from raftq.calls.format import Call, call_id
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.errors import JobNotFound
 from raftq.text.parsing import shown
 

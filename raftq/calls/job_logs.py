@@ -29,7 +29,7 @@ from raftq.calls.queue_lookup import once_created
 from raftq.calls.reading import call_in
 from raftq.calls.seen import MessageLocation, SeenJob
 from raftq.client import tracing
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.results import require_complete
 from raftq.client.message_walk import MessageWalker, WalkedMessage

@@ -14,7 +14,7 @@ import msgspec
 
 from raftq.calls.decoding import decode_record
 from raftq.calls.job_logs import call_digest
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.message_walk import MessageStateRange, MessageWalker
 from raftq.errors import AccessDenied

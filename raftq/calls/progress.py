@@ -18,7 +18,7 @@ from raftq.calls.job_logs import ApplicationInfo, JobLog, JobRecord, JobRef, cal
 from raftq.calls.log_names import PROGRESS_LOG
 from raftq.calls.reading import call_in
 from raftq.calls.seen import MessageLocation, died_as_job, origin_of
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.limits import MAX_QUEUE_NAME
 from raftq.reserved_names import FIRST_JOB_HEADER

@@ -14,7 +14,7 @@ from raftq.calls.ids import JobId
 from raftq.calls.names import CallId, Name, NamedPosition, SqsId, parse_name, sqs_id_at
 from raftq.calls.seen import MessageLocation, origin_of
 from raftq.calls.stored import read_stored
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import NamedMessage
 from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied, InvalidArgument, JobNotFound, QueueNotFound

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from raftq import QueueDescription
 from raftq.batch import HeaderValue, encode_headers
 from raftq.batch.returned import addressee_of, marker_for
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.errors import RaftqError
 from raftq.filters import Matcher, encode_filter
 from raftq.limits import SECOND

@@ -26,7 +26,7 @@ from raftq.calls.progress import first_job_header
 from raftq.calls.reading import call_in
 from raftq.calls.return_capacity import ReturnCapacity
 from raftq.calls.returning import DeadLetterCopy, copies_of, filter_refusal, missing_refusal
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.settings import OVERHEAD_BYTES, Keyring
 from raftq.endings import FILTERED, SETTLED_BEFORE
 from raftq.errors import InvalidArgument, RaftqError, UnsupportedVersion

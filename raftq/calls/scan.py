@@ -25,7 +25,7 @@ from raftq.calls.seen import (
     in_own_queue,
     origin_of,
 )
-from raftq.client.internal.deliveries import detach
+from raftq.client.internal.messages import detach
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage, WalkStep
 from raftq.endings import FILTERED
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound

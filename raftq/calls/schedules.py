@@ -31,7 +31,7 @@ from raftq.calls.reading import call_in
 from raftq.calls.records import ResultLogs, state_at
 from raftq.calls.scan import JobScan
 from raftq.calls.seen import MessageLocation, SeenJob, in_own_queue, origin_of
-from raftq.client.internal.deliveries import detach
+from raftq.client.internal.messages import detach
 from raftq.client.internal.requests import router_of
 from raftq.client.message_walk import MessageStateRange, MessageWalker
 from raftq.endings import REPEATED

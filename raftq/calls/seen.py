@@ -16,7 +16,7 @@ from raftq.calls.job_state import state_of
 from raftq.calls.log_names import is_application_log
 from raftq.calls.reading import call_in, cause_of_death, job_name
 from raftq.calls.value_limits import NestedTooDeeply, check_values
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.message_walk import MessageHolder, MessageStateRange, WalkedMessage
 from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.failures import failures_before_death, is_failure

@@ -4,7 +4,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq import Receipt
 from raftq.batch import Batch
-from raftq.client.internal.deliveries import BaseMessage, BatchSource, messages_of
+from raftq.client.internal.messages import BaseMessage, BatchSource, messages_of
 from raftq.client.internal.reading import AbsentOffsets, QueueReads, reader_target
 from raftq.client.internal.requests import BaseClient, router_of
 from raftq.client.internal.sending import receipt_at, stored_batch

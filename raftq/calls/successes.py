@@ -20,7 +20,7 @@ from raftq.calls.reading import call_in, job_name
 from raftq.calls.records import AckedJob
 from raftq.calls.scan import JobScan
 from raftq.calls.seen import MessageLocation, SeenJob
-from raftq.client.internal.deliveries import detach
+from raftq.client.internal.messages import detach
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.limits import KIB, MIB, SECOND
 

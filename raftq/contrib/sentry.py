@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from raftq.calls.format import MalformedTask, call_id, decode
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.context import Retry, current
 from raftq.jobs.core import trace_headers

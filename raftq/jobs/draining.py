@@ -11,7 +11,8 @@ from contextlib import AsyncExitStack, ExitStack
 from typing import Any, TypeVar
 
 from raftq import BlockingMessage
-from raftq.client.internal.deliveries import BatchSource, NackOptions, Target, check_nack
+from raftq.client.internal.deliveries import check_nack
+from raftq.client.internal.messages import BatchSource, NackOptions, Target
 from raftq.env import ambient
 from raftq.env.threads import Promise
 from raftq.ids import DEFAULT_SUBSCRIPTION, GroupId, Micros, Offset, Partition, QueueId, SessionId

@@ -14,7 +14,7 @@ from typing import Any, Final
 from raftq import BlockingMessage, QueueClient
 from raftq.calls.format import Call, MalformedTask, UnknownTask, decode
 from raftq.calls.ids import JobId
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient, router_of
 from raftq.client.internal.threads import Settlement, refuse_deadlock, watching_settlement
 from raftq.errors import InvalidArgument, RaftqError

@@ -22,7 +22,7 @@ from raftq import QueueSummary
 from raftq.backoff import Backoff
 from raftq.calls.format import Call, encode, other_parameters
 from raftq.calls.seen import argument_names
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.settings import OVERHEAD_BYTES
 from raftq.env import ambient

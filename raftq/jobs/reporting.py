@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from raftq.calls.progress import Progress
 from raftq.calls.value_limits import NestedTooDeeply, check_values
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.errors import InvalidArgument, MessageTooLarge
 from raftq.limits import KIB
 from raftq.worker.control import JobControl, Report

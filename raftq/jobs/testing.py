@@ -19,7 +19,7 @@ from raftq.calls.format import InFlow, decode
 from raftq.calls.ids import JobId, not_found
 from raftq.calls.log_names import FLOWS_QUEUE
 from raftq.calls.progress import Progress
-from raftq.client.internal.deliveries import NackOptions
+from raftq.client.internal.messages import NackOptions
 from raftq.client.internal.results import MessageState
 from raftq.env import ambient
 from raftq.errors import InvalidArgument, InvalidCall, Timeout

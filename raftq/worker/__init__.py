@@ -14,9 +14,11 @@ event loop does all I/O with the cluster, so that a busy handler cannot delay ac
     jobs         options for single jobs, and the hook that stores their results
     expiry       predicts when a queue will expire a job
     failures     logs failures, and reports them to error trackers
+    error_texts  the errors that a worker gives to the messages that it returns
     soft_limits  interrupts a job at its soft time limit
     burst        decides when a worker with `burst` stops
     loading      imports a handler or a hook by name
+    new_subscription  warns that a command creates a subscription
     flags        parses the text of command-line flags
     logs         escapes the text of exceptions
     locations    the line of the application's code at which a job has failed
@@ -35,6 +37,8 @@ Aborts and progress:
 Recurring messages:
 
     schedule     the public class: when a message is due, and what it contains
+    timing       computes when a schedule fires
+    grants       checks an action's grants before its first write
     ticks        which tick (scheduled run) to send next
     recurring    on the client's thread: checks the queue and the clock, and sends
     tick_filter  warns if the worker's own filter drops them

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, Self, cast
 
-from raftq.client.internal.deliveries import BaseMessage, Target
+from raftq.client.internal.messages import BaseMessage, Target
 from raftq.env.threads import RealRLock
 from raftq.ids import Micros, Offset, Partition
 from raftq.worker.control import Report

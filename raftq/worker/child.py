@@ -22,15 +22,8 @@ from typing import Any, Final, Unpack
 
 from raftq import BlockingMessage, Message
 from raftq.client import tracing
-from raftq.client.internal.deliveries import (
-    ENDED,
-    BaseMessage,
-    BatchSource,
-    NackOptions,
-    SettleAttempt,
-    Settler,
-    record_losses,
-)
+from raftq.client.internal.deliveries import ENDED, SettleAttempt, record_losses
+from raftq.client.internal.messages import BaseMessage, BatchSource, NackOptions, Settler
 from raftq.client.internal.threads import Bridge, BridgedSettler
 from raftq.env.process import never_finalize, resident_bytes
 from raftq.env.service_output import buffer_output, drain_output, dropped_lines

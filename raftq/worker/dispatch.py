@@ -16,13 +16,8 @@ from typing import Any, Final, Protocol, runtime_checkable
 from raftq import Consumer
 from raftq.backoff import Backoff
 from raftq.client import tracing
-from raftq.client.internal.deliveries import (
-    BaseMessage,
-    MessageScheduler,
-    NackOptions,
-    check_nack,
-    record_losses,
-)
+from raftq.client.internal.deliveries import MessageScheduler, check_nack, record_losses
+from raftq.client.internal.messages import BaseMessage, NackOptions
 from raftq.env import ambient
 from raftq.errors import RaftqError
 from raftq.failures import OVERDUE

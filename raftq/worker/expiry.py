@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.env.clock import mocked_offset
 from raftq.limits import SECOND
 from raftq.worker.jobs import JobOptions

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from raftq.client.internal.deliveries import ISOLATION_SECONDS, BaseMessage
+from raftq.client.internal.deliveries import ISOLATION_SECONDS
+from raftq.client.internal.messages import BaseMessage
 from raftq.worker.logs import FIELDS, escape, log
 
 _ERROR_LENGTH_MAX: Final = 1_000

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar, Unpack
 
 from raftq import BlockingMessage, Message
 from raftq.client import tracing
-from raftq.client.internal.deliveries import BaseMessage, NackOptions, Settler
+from raftq.client.internal.messages import BaseMessage, NackOptions, Settler
 from raftq.client.internal.threads import nack_async
 from raftq.env import ambient
 from raftq.env.process import never_finalize

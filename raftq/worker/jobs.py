@@ -11,7 +11,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raftq import QueueClient
-from raftq.client.internal.deliveries import BaseMessage, NackOptions, must_run_alone
+from raftq.client.internal.deliveries import must_run_alone
+from raftq.client.internal.messages import BaseMessage, NackOptions
 from raftq.env.threads import run_on_thread
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks

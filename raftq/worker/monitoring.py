@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from raftq import Consumer
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.worker.control import JobControl
 from raftq.worker.logs import log
 from raftq.worker.progress import ProgressStore, ProgressWriter

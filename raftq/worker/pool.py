@@ -27,12 +27,8 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from raftq.backoff import Backoff
-from raftq.client.internal.deliveries import (
-    ISOLATION_SECONDS,
-    BaseMessage,
-    must_run_alone,
-    record_losses,
-)
+from raftq.client.internal.deliveries import ISOLATION_SECONDS, must_run_alone, record_losses
+from raftq.client.internal.messages import BaseMessage
 from raftq.env.service_output import count_dropped_by_child
 from raftq.errors import InvalidArgument, StaleReceipt
 from raftq.worker import channel

@@ -8,7 +8,8 @@ from functools import partial
 from typing import Any, Final, Unpack
 
 from raftq import BlockingMessage, Message, QueueClient
-from raftq.client.internal.deliveries import DEFAULT_PREFETCH, Receiver, Settler, WrapSettler
+from raftq.client.internal.deliveries import DEFAULT_PREFETCH, Receiver
+from raftq.client.internal.messages import Settler, WrapSettler
 from raftq.client.internal.requests import BaseClient, QueueInfo, announce_outages
 from raftq.client.internal.settings import ClientOptions
 from raftq.client.internal.threads import Bridge, BridgedSettler, new_bridge

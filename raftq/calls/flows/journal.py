@@ -28,7 +28,7 @@ from raftq.calls.job_logs import ApplicationInfo, find_application, lend_key
 from raftq.calls.log_names import JOURNAL_LOG
 from raftq.calls.own_queues import OwnQueues
 from raftq.client import tracing
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient, router_of
 from raftq.errors import Conflict, InvalidArgument
 from raftq.limits import KIB, SECOND

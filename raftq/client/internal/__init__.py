@@ -8,6 +8,7 @@ without them. An import contract enforces that. Nothing here is offered to appli
 - `requests`: send a request for which there is no public call.
 - `sending`: size and identify batches as the producer does.
 - `reading`: read stored batches without a consumer.
+- `messages`: build and copy messages, and choose how they are acked.
 - `deliveries`: schedule and settle messages whose handlers run elsewhere.
 - `threads`: call the client from other threads.
 

@@ -15,42 +15,22 @@ from raftq.client.consuming.scheduler import (
 )
 from raftq.client.consuming.settle import check_nack, sendable
 from raftq.client.losses import ENDED, DeliveryOwner, DeliveryState
-from raftq.client.message import (
-    AnyMessage,
-    BaseMessage,
-    BatchSource,
-    NackOptions,
-    Settler,
-    Target,
-    WrapSettler,
-    detach,
-    messages_of,
-)
 
 __all__ = [
     "DEFAULT_PREFETCH",
     "ENDED",
     "ISOLATION_SECONDS",
-    "AnyMessage",
-    "BaseMessage",
-    "BatchSource",
     "ConsumerFeed",
     "DeliveryOwner",
     "DeliveryState",
     "LeaseResult",
     "LeaseSource",
     "MessageScheduler",
-    "NackOptions",
     "PrefetchPolicy",
     "Receiver",
     "Reconnector",
     "SettleAttempt",
-    "Settler",
-    "Target",
-    "WrapSettler",
     "check_nack",
-    "detach",
-    "messages_of",
     "must_run_alone",
     "origin_of",
     "receipts_in",

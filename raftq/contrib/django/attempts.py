@@ -9,7 +9,7 @@ from typing import Any
 from django.utils import timezone
 
 from raftq.calls.format import Call, call_id, is_tick
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.threads import Settlement
 from raftq.contrib.django.api import base, normalize_json, signals
 from raftq.contrib.django.backend import RaftqBackend

@@ -12,7 +12,7 @@ import msgspec
 
 from raftq import MessageStatus
 from raftq.calls.ownership import OwnerLookup
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.results import UNKNOWN
 from raftq.client.internal.sending import SentBatch, receipt_at
 from raftq.contrib.django.queues import BackendQueues

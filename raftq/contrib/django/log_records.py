@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from raftq.calls.format import call_id, decode
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.contrib.django.api import base
 from raftq.contrib.django.queues import BackendQueues
 from raftq.contrib.django.records import (

@@ -21,7 +21,7 @@ from django.apps import apps
 
 from raftq import BlockingMessage, QueueClient
 from raftq.calls.format import Call, MalformedTask, call_id, decode
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.threads import Settlement, watching_settlement
 from raftq.contrib.django.api import base, task_backends

@@ -15,7 +15,7 @@ from uuid import UUID
 
 from eventsourcing.persistence import DataError, Notification, StoredEvent
 
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 
 Value = TypeVar("Value")
 

@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from raftq import BlockingMessage, Client, KeyHistory
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.contrib.eventsourcing import events
 from raftq.contrib.eventsourcing.heads import KeyHead, RecentHeads
 

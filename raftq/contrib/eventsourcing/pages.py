@@ -17,7 +17,7 @@ Rules:
 from collections.abc import Callable
 from typing import Final, Generic, NamedTuple
 
-from raftq.client.internal.deliveries import AnyMessage
+from raftq.client.internal.messages import AnyMessage
 from raftq.client.internal.reading import (
     READ_BYTES,
     PartitionReader,

@@ -11,7 +11,7 @@ from typing import Final
 
 from raftq import AsyncClient
 from raftq.calls.returns import Kept
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.message_walk import MessageWalker, WalkedMessage
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.gateway.federation import GatewayClient, partition_name

@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 from raftq.calls.names import sqs_id_at
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.errors import AccessDenied, QueueNotFound
 from raftq.gateway.federation import partition_name
 from raftq.gateway.sqs.call import SqsCall

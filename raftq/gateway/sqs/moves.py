@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from raftq import AsyncClient, Message
 from raftq.calls.forwarded import check_removal, return_from_log
 from raftq.calls.returns import DeadLetterReturner, Sent
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.sqs import subscription_moves
 from raftq.gateway.sqs.call import Json, RequestShape, SqsCall, fetch

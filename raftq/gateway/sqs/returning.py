@@ -7,7 +7,7 @@ import time
 from functools import partial
 
 from raftq.calls.returns import DeadLetterReturner
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.gateway.sqs.call import SqsCall
 from raftq.gateway.sqs.message_ids import original_id
 from raftq.gateway.sqs.publishing import publish_bodies

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftq import AsyncClient
-from raftq.client.internal.deliveries import BaseMessage, detach
+from raftq.client.internal.messages import BaseMessage, detach
 from raftq.client.internal.reading import READ_BYTES
 from raftq.client.internal.requests import older_nodes, router_of
 from raftq.client.message_walk import (

@@ -11,7 +11,7 @@ from typing import ClassVar, Final
 
 from raftq.calls.format import Call, MalformedTask, decode
 from raftq.calls.ids import JobId
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.jobs.checking.deployment import Deployment, Incompatibility
 from raftq.jobs.core.findings import Finding
 from raftq.text.commands import quoted, raftq_command

@@ -13,7 +13,7 @@ from typing import Any, Final
 from raftq import QueueClient, QueueDescription, QueueSummary
 from raftq.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.calls.seen import died_as_job, origin_of
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.message_walk import MessageStateRange, MessageWalker
 from raftq.endings import FORMER_DEAD_LETTERS

@@ -27,7 +27,7 @@ from raftq.calls.aborts import AbortLog
 from raftq.calls.job_logs import JobRef, ended_jobs, place_of, runnable_job
 from raftq.calls.queue_lookup import may_exist
 from raftq.calls.seen import MessageLocation
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.message_walk import MessageStateRange
 from raftq.endings import DELIVERY_LIMIT, TTL_EXPIRED
 from raftq.errors import QueueInStandby, QueueNotFound, RaftqError

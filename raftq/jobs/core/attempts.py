@@ -10,7 +10,7 @@ from typing import Final
 
 from raftq import BlockingMessage
 from raftq.calls.format import Call, MalformedTask, decode, is_tick
-from raftq.client.internal.deliveries import BaseMessage, NackOptions
+from raftq.client.internal.messages import BaseMessage, NackOptions
 from raftq.env import ambient
 from raftq.jobs.core.task_options import TaskOptions
 from raftq.limits import SECOND

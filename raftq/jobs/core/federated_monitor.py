@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.errors import RaftqError
 from raftq.federation.member import MemberClient
 from raftq.federation.message import cluster_of

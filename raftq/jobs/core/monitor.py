@@ -11,7 +11,7 @@ from typing import Any
 from raftq.calls.aborts import abort_log
 from raftq.calls.job_logs import ApplicationInfo, JobRef, runnable_job
 from raftq.calls.progress import first_job, progress_log
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import RaftqError
 from raftq.jobs.core.abort_watch import AbortWatch

@@ -42,7 +42,7 @@ from raftq.calls.queue_lookup import may_exist
 from raftq.calls.seen import job_id_of
 from raftq.calls.stored import read_stored
 from raftq.client import tracing
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.env import ambient
 from raftq.errors import (

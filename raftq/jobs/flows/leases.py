@@ -10,7 +10,8 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 from raftq.calls.flows.members import FlowMember
-from raftq.client.internal.deliveries import BaseMessage, receipts_in
+from raftq.client.internal.deliveries import receipts_in
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.limits import MIB

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftq.calls.flows.plan import PlannedCall
-from raftq.client.internal.deliveries import BaseMessage
+from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import RaftqError
 from raftq.limits import KIB
