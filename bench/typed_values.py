@@ -69,7 +69,8 @@ def compare(cls: Any) -> None:
         )
         ratios.append(typed_millis[-1] / hand_millis)
     print(
-        f"{cls.__name__}: {statistics.median(typed_millis):.0f} ms, {statistics.median(ratios):.1f} times the conversion by hand"
+        f"{cls.__name__}: {statistics.median(typed_millis):.0f} ms, "
+        f"{statistics.median(ratios):.1f} times the conversion by hand"
     )
 
 

@@ -211,7 +211,10 @@ _MODULES = {
     "client.administration.stats": "QueueStats SubscriptionStats",
     "client.administration.users": "AccessKey Quota SigningKey Token",
     "client.api": "QueueClient QueueConsumer QueueProducer",
-    "client.blocking": "BlockingConsumer BlockingMessage BlockingPendingReceipt BlockingProducer BlockingReader BlockingTransaction Client",
+    "client.blocking": (
+        "BlockingConsumer BlockingMessage BlockingPendingReceipt BlockingProducer BlockingReader "
+        "BlockingTransaction Client"
+    ),
     "client.client": "AsyncClient",
     "client.consuming.consumer": "Consumer",
     "client.consuming.leases": "Lease",
@@ -220,7 +223,10 @@ _MODULES = {
     "client.producing.producer": "Producer",
     "client.producing.receipts": "PendingReceipt Receipt Receipts",
     "client.reading.by_key": "KeyHistory",
-    "client.results": "Attempt DeadLetter DeletedData KeyBacklog MessageStatus Outlook PartitionDescription QueueDescription QueueSummary Reason Redriven SubscriptionCounts SubscriptionUpdate",
+    "client.results": (
+        "Attempt DeadLetter DeletedData KeyBacklog MessageStatus Outlook PartitionDescription QueueDescription "
+        "QueueSummary Reason Redriven SubscriptionCounts SubscriptionUpdate"
+    ),
     "client.tracing": "enable_tracing process_span",
     "client.transactions.transaction": "Transaction",
     "federation.blocking": "BlockingFederatedConsumer BlockingFederatedProducer FederatedClient",

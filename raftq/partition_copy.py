@@ -1,7 +1,8 @@
 """Copies partitions from one group to another, up to the point at which the target can take them over.
 
 The batches are copied in chunks (`piece`) while the source stays in service. Then the source is fenced, and the last
-batches and the partition's state follow. Times in the state are shifted by the difference between the groups' log times.
+batches and the partition's state follow. Times in the state are shifted by the difference between the groups' log
+times.
 
 It only sends operations, so a node uses it within a cluster and a client between clusters. It keeps no
 state: after any error, run it again, and it resumes from what the target has.

@@ -202,7 +202,8 @@ class DamageReport:
                 self._queues[each.queue.name] = None
             else:
                 self._warnings.append(
-                    f"{where} has damage, but none in a message that is still needed, so only readers may meet a gap: {_problems(each.files)}"
+                    f"{where} has damage, but none in a message that is still needed, so only readers may meet a gap: "
+                    f"{_problems(each.files)}"
                 )
             if each.has_unverified_times and not each.is_state_lost:
                 self._warnings.append(

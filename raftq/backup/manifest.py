@@ -132,7 +132,8 @@ def lacking(manifest: Manifest) -> str:
     """Says which queues are incomplete, and what to do."""
     return (
         f"the messages of {', '.join(manifest.incomplete)}: they are standby queues, or a restore, "
-        "a move or a forced delete that forwards to them had not finished. Back up the primary, or finish it (see `raftq queue moves`) "
+        "a move or a forced delete that forwards to them had not finished. Back up the primary, "
+        "or finish it (see `raftq queue moves`) "
         "and back up again"
     )
 

@@ -1,8 +1,8 @@
 """Stores one partition's batches and state in a backup. `create.py` has one saver for each partition.
 
 The batches are stored as *pieces*: objects with a range of offsets. A backup is incremental, because the
-saver reuses the previous backup's pieces as far as `comparison.py` proves that the log continues them. It rewrites pieces
-whose messages are mostly `folded`: finished, and reduced to a count in the partition's state.
+saver reuses the previous backup's pieces as far as `comparison.py` proves that the log continues them. It rewrites
+pieces whose messages are mostly `folded`: finished, and reduced to a count in the partition's state.
 """
 
 from collections.abc import Callable, Iterable

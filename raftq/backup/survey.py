@@ -51,7 +51,7 @@ class SurveyedQueues:
 async def survey_queues(
     repository: BackupRepository, queues: Sequence[SavedQueue], progress: Progress
 ) -> SurveyedQueues:
-    """Read everything that a restore of the queues would read. Raises: UnsupportedVersion, and what the store raises."""
+    """Read all that a restore of the queues would read. Raises: UnsupportedVersion, and what the store raises."""
     survey = _Survey(repository, queues)
     checks = verify.checks_of(queues, survey.check_piece, survey.check_state)
     await verify.failures_of(checks, progress)

@@ -56,7 +56,8 @@ _CELERY_HEAD: Final = msgspec.json.Decoder(_CeleryHead)
 def call_in(body: bytes) -> Call | None:
     """Return the call that a worker would find in a decrypted body, if any, within the tools' bounds.
 
-    Very many or very large arguments are abridged, a very long name is cut, and an impossible step of a flow is left out.
+    Very many or very large arguments are abridged, a very long name is cut, and an impossible step of a flow is left
+    out.
     """
     if b'"task"' not in body:
         return None

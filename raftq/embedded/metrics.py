@@ -125,7 +125,10 @@ class NodeCollector(Collector):
         yield self._backup_age()
         yield CounterMetricFamily(
             "raftq_backup_damaged_files",
-            "Files that `raftq backup verify` had marked as damaged, counted by each backup that finds them; aggregate with sum.",
+            (
+                "Files that `raftq backup verify` had marked as damaged, counted by each backup that finds them; "
+                "aggregate with sum."
+            ),
             value=node.context.damaged_backup_files,
         )
         yield self._standby_lag()

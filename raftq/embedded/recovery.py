@@ -184,7 +184,8 @@ class QuorumRecovery:
     def decide(self, groups: list[GroupId], *, rejoins: bool = False) -> RecoveryDecision:
         """Durably record the decision to recover these groups here. `finish` carries it out.
 
-        Pass its `positions_warning` on to the operator. With `rejoins`, the directory becomes a replacement for its own node.
+        Pass its `positions_warning` on to the operator. With `rejoins`, the directory becomes a replacement for its own
+        node.
 
         Raises: OSError, also if it would not fit on the disk. Then nothing was decided.
         """

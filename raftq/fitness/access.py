@@ -44,7 +44,10 @@ def no_tls(facts: Facts, _remedies: Remedies) -> Iterator[Risk]:
         )
         if any(node["tls"] for node in facts.nodes.values()):
             # Another `tls init` would make a CA that the nodes with certificates do not trust.
-            advice = "Once every node and client uses TLS, give each node --tls-cert and no --tls-mode, and run in turn:"
+            advice = (
+                "Once every node and client uses TLS, give each node --tls-cert and no --tls-mode, "
+                "and run in turn:"
+            )
             yield Risk(f"{text} {advice}", RESTART)
         else:
             advice = "Restart all nodes together with the options that this prints, and change the clients:"

@@ -79,7 +79,10 @@ def _notes(facts: Facts) -> Iterator[Finding]:
             text = f"The disk of {name} has only {disk['free_bytes'] // MIB} MiB free."
             yield Finding("disk_low", text)
     if names := queues.formerly_unmatched(facts):
-        text = f"Earlier messages of {abridged(names, SHOWN_MAX)} matched no filter. `raftq queue describe` counts them."
+        text = (
+            f"Earlier messages of {abridged(names, SHOWN_MAX)} matched no filter. "
+            "`raftq queue describe` counts them."
+        )
         yield Finding("formerly_unmatched", text)
     limits = {
         node["name"]: limit

@@ -25,7 +25,8 @@ def warn_if_waiting_in_task(awaited_task: str, seconds: float | None) -> None:
 def _warn_once(task: str, queue: str, awaited_task: str) -> None:
     log.warning(
         "the task %r waits for the result() of %r, which can stop the worker of %r: it holds a slot "
-        "that the other job may need, and so can deadlock. Use `jobs.flow()`, or let that job enqueue the next step instead",
+        "that the other job may need, and so can deadlock. Use `jobs.flow()`, "
+        "or let that job enqueue the next step instead",
         task,
         awaited_task,
         queue,

@@ -562,7 +562,8 @@ def _check_dead_letter_queue(tables: Tables, name: str, config: dict[str, Any]) 
     other = _named(tables, wanted).config
     if other.get("ordering") == "timestamp":
         raise InvalidArgument(
-            f"{_DLQ}={wanted!r}: it is ordered by timestamp, and dead letters keep their timestamps, so they would be late"
+            f"{_DLQ}={wanted!r}: it is ordered by timestamp, and dead letters keep their timestamps, "
+            "so they would be late"
         )
     if bool(other.get("encrypted")) != bool(config.get("encrypted")):
         raise InvalidArgument(

@@ -8,7 +8,8 @@ The layers, highest first:
 
     bugs.py       known bugs, and the scenario that exposes each
     ageing/       finds leaks: under steady churn, files and objects must level off
-    *_scenario.py scripted scenarios for appends, copies, deliveries, old messages, outages, programs, idle groups, readers, removal and tasks
+    *_scenario.py scripted scenarios for appends, copies, deliveries, old messages, outages, programs, idle groups,
+                  readers, removal and tasks
     failover.py   one fault after another, during which every call must end in time
     fleet/        fleets of real workers, and the scheduling rules
     summary.py    totals over many runs

@@ -76,7 +76,7 @@ class FailoverPlan(NamedTuple):
 
 
 BugRun = SimPlan | Conditions | BusyBackups | FleetPlan | FailoverPlan | AgeingPlan | OutagePlan
-"""The type selects the mode. `Conditions` describes slow hardware, `FleetPlan` job workers, `AgeingPlan` a leak check."""
+"""The type selects the mode. `Conditions` is slow hardware, `FleetPlan` job workers, `AgeingPlan` a leak check."""
 
 _UNRELATED: Final = (
     "at 1.000000 s: a callback raised: KeyError(1) (raftq/host/group.py:1)",

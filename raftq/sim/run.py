@@ -272,7 +272,7 @@ def _draws_rolling_loss(seed: int, plan: SimPlan) -> bool:
 
 
 def _is_deep(seed: int, plan: SimPlan) -> bool:
-    """Whether the run shrinks the thresholds in `bounds.py`. Without a `FeatureMix`, only the main workload exceeds them."""
+    """Whether the thresholds in `bounds.py` shrink. Without a `FeatureMix`, only the main workload exceeds them."""
     if plan.mix is not None:
         return plan.mix.is_deep
     return _draws_all_faults(plan) and bounds.is_deep(seed)

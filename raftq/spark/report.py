@@ -198,7 +198,8 @@ class AuditReport:
                 f"{counted(self.groups, 'group')}"
             )
         return (
-            f"{self.verdict}{extent}: {counted(self.messages, 'message', grouped=True)}{source}, in {self.seconds:.1f} s "
+            f"{self.verdict}{extent}: {counted(self.messages, 'message', grouped=True)}{source}, "
+            f"in {self.seconds:.1f} s "
             f"(engine: {self.engine})"
         )
 

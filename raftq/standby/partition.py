@@ -98,7 +98,7 @@ class FollowedPartition:
     def located(
         self, row: ops.StandbyStatus, group: GroupId, clock: int, *, target_level: int
     ) -> None:
-        """Note the standby's status, the partition's group on the primary, and its log time minus the monotonic time."""
+        """Note the standby's status, the partition's group on the primary, and its log time minus monotonic time."""
         self._row = row
         self._group, self._source_time = group, clock
         self._target_level = target_level

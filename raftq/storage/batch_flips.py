@@ -17,7 +17,10 @@ from raftq.limits import KIB
 from raftq.storage.bit_flips import correct_bit, searched_bytes
 
 SEARCHED_PAYLOAD_BYTES: Final = 320 * KIB
-"""It covers the bodies of a batch that a client fills. Of a larger payload at most the end is searched, which is cheapest."""
+"""It covers the bodies of a batch that a client fills.
+
+Of a larger payload at most the end is searched, which is cheapest.
+"""
 
 _STEP_BYTES: Final = KIB
 _REMEMBERED_BATCHES: Final = 4

@@ -2,7 +2,8 @@
 
 `GroupLog` reads through it, from segments and from patches (files of repaired or compacted entries).
 Entries are verified by the log's hash chain, and batches by their checksum. Data that fails raises
-`Corrupted` and is never served; after a read error, that is an `UnreadableEntry`. Items that are close together in a file share one read.
+`Corrupted` and is never served; after a read error, that is an `UnreadableEntry`. Items that are close together in a
+file share one read.
 """
 
 from bisect import bisect_left

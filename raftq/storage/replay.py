@@ -4,8 +4,9 @@ A segment consists of *units*, which are atomic appends (`unit.py`). Recovery fe
 order, which checks the log end in each header against the unit's records. The running log then keeps the
 resulting `LogContents` up to date.
 
-A *reset* continues the log after a snapshot, and may keep the entries before it (`resets.py`). A hole is a range of lost entries, and a patch is a file of repaired
-or compacted entries (`patch.py`). The horizon says what compaction has removed (`horizon.py`).
+A *reset* continues the log after a snapshot, and may keep the entries before it (`resets.py`). A hole is a range of
+lost entries, and a patch is a file of repaired or compacted entries (`patch.py`). The horizon says what compaction has
+removed (`horizon.py`).
 """
 
 from dataclasses import dataclass, field

@@ -307,7 +307,8 @@ def schedule_problem(schedule: Schedule, queue: QueueSummary) -> str | None:
         return (
             f"has a dedup_window of {window:g} s, and needs at least {needed} s: more than catch_up "
             f"plus 5 minutes for clocks and retries. Run "
-            f"`{queue_command('update', queue.name, '--dedup-window', str(max(needed, 86_400)) + 's')}`, or lower catch_up"
+            f"`{queue_command('update', queue.name, '--dedup-window', str(max(needed, 86_400)) + 's')}`, "
+            "or lower catch_up"
         )
     if isinstance(queue, FederatedQueue) and queue.prefer == "availability":
         return (

@@ -168,7 +168,7 @@ def no_bare_class_names(source: str) -> Iterator[Finding]:
 
 
 def no_own_reserved_names(source: str) -> Iterator[Finding]:
-    """Spark's temporary files and the names of threads and clients begin with `raftq-` too, so this goes by the list."""
+    """Spark's temporary files and the names of threads and clients begin with `raftq-` too, hence the list."""
     for number, line in lines_with(source, *RESERVED_STARTS):
         if found := RESERVED_LITERAL.search(line):
             yield Finding(number, f"import {found[1]} from raftq.reserved_names")

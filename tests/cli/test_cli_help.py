@@ -29,17 +29,26 @@ COMMANDS = list(leaves(ROOT))
 
 def test_the_commands_that_scripts_rely_on_are_there():
     expected = """
-        dev, node, gateway, send, receive, tail, top, cluster status, cluster replace, cluster recover, log inspect, log verify, simulate, bench load, bench run, bench features, bench move, bench backup, bench fair, bench queues, bench compare,
-        cluster check, cluster rebalance, cluster drain, cluster remove, cluster transfer, cluster what-if, cluster wait-to-stop, cluster log-leases, cluster end-log-lease, cluster abandon, cluster relocate, cluster configure,
+        dev, node, gateway, send, receive, tail, top, cluster status, cluster replace, cluster recover, log inspect,
+        log verify, simulate, bench load, bench run, bench features, bench move, bench backup, bench fair, bench queues,
+        bench compare,
+        cluster check, cluster rebalance, cluster drain, cluster remove, cluster transfer, cluster what-if,
+        cluster wait-to-stop, cluster log-leases, cluster end-log-lease, cluster abandon, cluster relocate,
+        cluster configure,
         job show, job list, job run, job retry, job cancel, job abort, job schedules,
         audit, analyze, export, replay, demo, queue create, queue list, queue describe, queue update, queue delete,
-        queue purge, queue why, queue update-subscription, queue subscribe, queue unsubscribe, queue cancel, queue cursors, queue at, queue history, queue move, queue moves,
+        queue purge, queue why, queue update-subscription, queue subscribe, queue unsubscribe, queue cancel,
+        queue cursors, queue at, queue history, queue move, queue moves,
         queue pause, queue resume, queue trim, queue delete-key, queue keys, queue status, queue promote, bench standby,
-        user create, user delete, user list, user whoami, user passwd, user grant, user revoke, quota set, quota list, usage,
-        user token create, user token list, user token revoke, user access-key create, user access-key list, user access-key delete,
+        user create, user delete, user list, user whoami, user passwd, user grant, user revoke, quota set, quota list,
+        usage,
+        user token create, user token list, user token revoke, user access-key create, user access-key list,
+        user access-key delete,
         federation shard add, federation shard remove,
-        federation add, federation remove, federation status, federation drain, federation move, federation create, federation delete, mirror,
-        backup create, backup list, backup verify, backup prune, backup restore, archive, bench ageing, bench applications, bench neighbours,
+        federation add, federation remove, federation status, federation drain, federation move, federation create,
+        federation delete, mirror,
+        backup create, backup list, backup verify, backup prune, backup restore, archive, bench ageing,
+        bench applications, bench neighbours,
         dead list, dead peek, dead redrive, dead return, dead purge, worker, tls init, tls renew
     """
     names = {tuple(name.split()) for name in expected.split(",")}

@@ -496,7 +496,7 @@ def test_a_rolling_upgrade_from_level_6_loses_nothing(tree_of, tmp_path):
 
 @pytest.mark.soak
 def test_a_rolling_upgrade_from_level_7_loses_nothing(tree_of, tmp_path):
-    """The release has a backlog, removed keys, filters, returned letters and jobs. One node returns to it on the way."""
+    """The release has a backlog, removed keys, filters, returned letters and jobs. One node returns to it midway."""
     released = tree_of(SEVENTH)
     services = SIXTH_SERVICES | SEVENTH_SERVICES
     del services["grants"]  # This cluster has no users.

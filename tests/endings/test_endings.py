@@ -38,7 +38,9 @@ CASES = [Case(ending, kind) for ending, row in TABLE.items() for kind in row["in
 
 TESTED_ELSEWHERE = {
     # No queue is left to look at.
-    "queue_deleted": "server/test_server_letter_forwarding.py::test_deleting_a_queue_forwards_its_messages_to_the_dead_letter_queue",
+    "queue_deleted": (
+        "server/test_server_letter_forwarding.py::test_deleting_a_queue_forwards_its_messages_to_the_dead_letter_queue"
+    ),
     # It takes damaged files and a forced recovery.
     "lost": "server/test_server_kept_recovery.py::test_lost_messages_are_discarded_in_every_state",
 }

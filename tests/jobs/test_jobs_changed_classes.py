@@ -548,7 +548,10 @@ def test_a_call_describes_only_what_it_uses():
 
 
 def test_a_digest_is_equal_in_another_process():
-    script = "import jobs_typed_app as app, raftq.jobs.values.shapes as shapes; print(shapes.shape_digest({'a': app.Invoice}))"
+    script = (
+        "import jobs_typed_app as app, raftq.jobs.values.shapes as shapes; "
+        "print(shapes.shape_digest({'a': app.Invoice}))"
+    )
     printed = subprocess.check_output(
         [sys.executable, "-c", script], cwd=Path(__file__).parent, text=True
     )

@@ -96,7 +96,8 @@ FIELDS = {
     "FairQueue": (
         "rates ready",
         (
-            "_changed _chosen _clock _column _eligible _heap _is_only_fair _is_ordered _key_of _keys _limits _successors "
+            "_changed _chosen _clock _column _eligible _heap _is_only_fair _is_ordered _key_of "
+            "_keys _limits _successors "
             "_taking _unkeyed postponed unindexed"
         ),
     ),

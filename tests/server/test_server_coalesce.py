@@ -207,7 +207,7 @@ def test_a_failed_write_to_one_publisher_does_not_block_coalesced_responses(worl
 
 
 def test_a_publish_that_must_wait_is_not_kept_waiting_by_company(world):
-    """To a full ring whose message is held nothing can be said until nothing is in flight; and what came later waits."""
+    """To a full ring whose message is held nothing can be said until nothing is in flight; what came later waits."""
     leader = world.leader(1)
     client, other = world.connect(leader), world.connect(leader)
     ring = client.create("ring", partitions=1, max_messages=1, overflow="drop_oldest")

@@ -12,7 +12,8 @@ from raftq.host.repair.serve import RepairServer
 from raftq.host.snapshots.truncation import truncation_point
 from raftq.sim.environment.disk import SimFile
 
-# With enough rows and a backlog that is large beside the jobs, compaction packs the jobs. Otherwise it passes the backlog.
+# With enough rows and a backlog that is large beside the jobs, compaction packs the jobs.
+# Otherwise it passes the backlog.
 COMPACTIONS = {"packing": (replace(TUNING, live_batches=10_000), 40), "passing": (TUNING, 2)}
 
 

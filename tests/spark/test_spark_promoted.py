@@ -49,7 +49,7 @@ def east(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def sources(east, tmp_path_factory):
-    """The promoted log "orders" as a URL, a data directory, a backup and a log archive. East has its mirror "mirrored"."""
+    """The promoted log "orders" as a URL, data directory, backup and log archive. East has its mirror "mirrored"."""
     backup = tmp_path_factory.mktemp("backup")
 
     async def promote(url):

@@ -67,7 +67,9 @@ SECTIONS: dict[str, dict[str, int | str]] = {
         "`max_in_flight`, `max_in_flight_per_key`": limits.MAX_IN_FLIGHT_MESSAGES,
         "`delivery_rate`, `delivery_rate_per_key`, per second; the lowest is one a day": limits.MAX_DELIVERY_RATE,
         "`delivery_burst`, `delivery_burst_per_key`": limits.MAX_DELIVERY_BURST,
-        "messages in flight or to be retried, when a queue ordered by key becomes `fair` or gets a limit per key": limits.MAX_ADOPTED_MESSAGES,
+        "messages in flight or to be retried, when a queue ordered by key becomes `fair` or gets a limit per key": (
+            limits.MAX_ADOPTED_MESSAGES
+        ),
         "keys in a partition with `index_keys`; without `forget_keys`, all ever written": limits.MAX_INDEXED_KEYS,
         "`keep_last`": limits.MAX_KEEP_LAST,
         "`limit` of `largest_keys`": limits.MAX_LISTED_KEYS,

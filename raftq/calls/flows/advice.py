@@ -85,7 +85,7 @@ async def flows_of_dead(
 
 
 async def advise_on_flows(client: AsyncClient, queues: Mapping[str, str]) -> list[FlowAdvice]:
-    """Return the advice for each flow. `queues` has that of a retried job by its flow's id. It raises no `RaftqError`."""
+    """Return the advice for each flow. `queues` has that of a retried job by flow id. It raises no `RaftqError`."""
     finder, owners = JobFinder(client), OwnerLookup(client)
     advice: list[FlowAdvice] = []
     for text, queue in queues.items():

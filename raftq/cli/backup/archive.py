@@ -126,7 +126,10 @@ def archive(
 
 def _show_result(store: Store, stats: ArchiveStats, *, as_json: bool) -> None:
     until = iso(stats.until / SECOND) if stats.until else None
-    text = f"archived {counted(stats.entries, 'entry', 'entries', grouped=True)} ({stats.bytes / MIB:.1f} MiB) of {counted(stats.groups, 'group')} to {store}"
+    text = (
+        f"archived {counted(stats.entries, 'entry', 'entries', grouped=True)} ({stats.bytes / MIB:.1f} MiB) of "
+        f"{counted(stats.groups, 'group')} to {store}"
+    )
     text += f", up to {until}" if until else ""
     # An interval, the unit of pruning, is a snapshot and the entries after it.
     text += f"; pruned {counted(stats.pruned, 'interval', grouped=True)}" if stats.pruned else ""

@@ -17,7 +17,10 @@ Master = Annotated[
     str | None,
     typer.Option(
         metavar="URL",
-        help="Run the generators on the executors of this Spark master, like spark://HOST:7077; by default, one in each task slot.",
+        help=(
+            "Run the generators on the executors of this Spark master, like spark://HOST:7077; by default, "
+            "one in each task slot."
+        ),
     ),
 ]
 

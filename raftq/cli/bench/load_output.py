@@ -132,7 +132,10 @@ def _conclusions(report: Report) -> Iterator[str]:
             "messages per second were acknowledged in time."
         )
     if report.unsent:
-        yield f"Scheduled, but never sent: {report.unsent:,}. They count with their wait until the end, so the latencies are lower bounds."
+        yield (
+            f"Scheduled, but never sent: {report.unsent:,}. They count with their wait until the end, "
+            "so the latencies are lower bounds."
+        )
     if report.failed:
         yield f"Failed sends: {report.failed:,}. The first failed with {report.failure}"
     if not report.consumers_kept_up and workload.producers:

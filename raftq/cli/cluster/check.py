@@ -45,8 +45,8 @@ def check(
 ) -> None:
     """Say what the cluster would survive now, and print each risk with a command that removes it.
 
-    It changes nothing, and lists what it examined. What it cannot see, for example without the admin permission, is listed as
-    unchecked. Exit status: 1 if there is a risk, otherwise 0.
+    It changes nothing, and lists what it examined. What it cannot see, for example without the admin permission, is
+    listed as unchecked. Exit status: 1 if there is a risk, otherwise 0.
 
     ```
     raftq cluster check

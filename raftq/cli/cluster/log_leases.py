@@ -104,7 +104,8 @@ def _kept_text(share: ops.LogLeaseShare) -> str:
     parts = []
     if share["entry_groups"]:
         parts.append(
-            f"{counted(share['entries'], 'entry', 'entries', grouped=True)} of {counted(share['entry_groups'], 'group')}"
+            f"{counted(share['entries'], 'entry', 'entries', grouped=True)} of "
+            f"{counted(share['entry_groups'], 'group')}"
         )
     if share["file_groups"]:
         compacted = f"{share['file_bytes'] / MIB:.1f} MiB compacted"

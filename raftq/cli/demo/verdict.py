@@ -95,7 +95,10 @@ class DemoVerdict:
         return [
             (
                 "input",
-                f"{counted(self.files, 'file', grouped=True)}, {counted(self.lines, 'line', grouped=True)}, {millions:.1f} MB",
+                (
+                    f"{counted(self.files, 'file', grouped=True)}, {counted(self.lines, 'line', grouped=True)}, "
+                    f"{millions:.1f} MB"
+                ),
             ),
             ("messages", f"{self.messages:,}"),
             ("acknowledged", f"{self.acknowledged:,}"),

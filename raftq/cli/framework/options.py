@@ -160,7 +160,10 @@ OptionalUrlOption = Annotated[
         "--url",
         envvar="RAFTQ_URL",
         callback=lambda url: url if url is None else _check_url(url),
-        help="Cluster address: raftq://HOST:PORT[,HOST:PORT...], or raftqs:// for TLS. By default, three temporary nodes are started.",
+        help=(
+            "Cluster address: raftq://HOST:PORT[,HOST:PORT...], or raftqs:// for TLS. By default, "
+            "three temporary nodes are started."
+        ),
         metavar="URL",
     ),
 ]
@@ -199,7 +202,10 @@ FilterOption = Annotated[
     typer.Option(
         "--filter",
         metavar="NAME=PATTERN",
-        help="Give the subscription only messages with such a header. Repeat it for more headers or alternatives, or give one JSON object. Needs feature level 7.",
+        help=(
+            "Give the subscription only messages with such a header. Repeat it for more headers or alternatives, "
+            "or give one JSON object. Needs feature level 7."
+        ),
     ),
 ]
 SubscriptionOption = Annotated[

@@ -14,7 +14,10 @@ if TYPE_CHECKING:
     from raftq.spark.pipeline.recordings.sources import Source
 
 DEFAULT_MASTER: Final = "local[*,3]"
-SOURCE_HELP: Final = "Data directories (or their parent), a log archive, an export, a backup, or a cluster's raftq:// URL."
+SOURCE_HELP: Final = (
+    "Data directories (or their parent), a log archive, an export, a backup, "
+    "or a cluster's raftq:// URL."
+)
 
 MasterOption = Annotated[
     str, typer.Option(help="Spark master: local[CORES,ATTEMPTS], or a URL like spark://HOST:7077.")

@@ -100,7 +100,10 @@ SinceOption = Annotated[
     str | None,
     typer.Option(
         metavar="TIME",
-        help="Audit a log archive from this time, from which it must be whole: ISO 8601 (UTC), seconds since 1970, or a duration before now.",
+        help=(
+            "Audit a log archive from this time, from which it must be whole: ISO 8601 (UTC), seconds since 1970, "
+            "or a duration before now."
+        ),
     ),
 ]
 UntilOption = Annotated[

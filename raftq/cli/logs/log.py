@@ -143,7 +143,8 @@ def _truncation_notes(directory: Directory) -> list[str]:
         found.append(f"{count} older messages are in kept files")
     if count := _not_whole(replica):
         found.append(
-            f"{counted(count, 'entry', 'entries')} up to {replica.not_whole_through} {'is' if count == 1 else 'are'} compacted: bodies of "
+            f"{counted(count, 'entry', 'entries')} up to {replica.not_whole_through} {'is' if count == 1 else 'are'} "
+            "compacted: bodies of "
             "settled messages were replaced by their digests"
         )
     return found

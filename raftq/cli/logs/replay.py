@@ -249,14 +249,17 @@ def _show_subscriptions(report: "ReplayReport") -> None:
         )
         if subscription.left_waiting and (waits := subscription.replayed_all_wait_seconds):
             print_text(
-                f"{counted(subscription.left_waiting, 'message was', 'messages were', grouped=True)} still waiting at the end of the recording. "
-                f"With those, the replayed waits were {waits['p50']:,.3f} s (p50), {waits['p99']:,.3f} s (p99) and {waits['max']:,.3f} s (max)."
+                f"{counted(subscription.left_waiting, 'message was', 'messages were', grouped=True)} still waiting at "
+                "the end of the recording. "
+                f"With those, the replayed waits were {waits['p50']:,.3f} s (p50), "
+                f"{waits['p99']:,.3f} s (p99) and {waits['max']:,.3f} s (max)."
             )
         if subscription.keys_in_turn:
             print_text("The slots took the messages of each key in turn.")
         if subscription.assumed:
             print_text(
-                f"{counted(subscription.assumed, 'attempt has', 'attempts have', grouped=True)} no recorded handling time, and took the mean."
+                f"{counted(subscription.assumed, 'attempt has', 'attempts have', grouped=True)} no recorded handling "
+                "time, and took the mean."
             )
         if subscription.estimate_is_doubtful:
             print_text("These waits rest on a doubtful estimate of the handling times.")

@@ -38,7 +38,8 @@ def abort(
 ) -> None:
     """Stop jobs, whether they wait or run. They end as cancelled, without a retry.
 
-    A job that has not stopped after a few seconds, or after --wait, is reported as still running, and the request stands.
+    A job that has not stopped after a few seconds, or after --wait, is reported as still running, and the request
+    stands.
 
     ```
     raftq job abort default:0:17:9f3c2a71d0b84e65a1c7f02e6b5d4398

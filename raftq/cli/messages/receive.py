@@ -119,9 +119,9 @@ def receive(
                 raise
             except OSError as error:
                 raise OSError(
-                    f"cannot print ({error.strerror}); the last {counted(len(messages), 'message was', 'messages were')} "
-                    "not acknowledged and will be redelivered: free some space, or redirect "
-                    "the output"
+                    f"cannot print ({error.strerror}); the last "
+                    f"{counted(len(messages), 'message was', 'messages were')} "
+                    "not acknowledged and will be redelivered: free some space, or redirect the output"
                 ) from error
             received += len(messages)
             if acknowledge:

@@ -69,7 +69,10 @@ FromJsonOption = Annotated[
     bool,
     typer.Option(
         "--from-json",
-        help="Read one JSON object per line, as `raftq receive --json` writes them: body, and optionally key, headers, delay, at, ttl, priority and dedup_id. Options on the command line override these.",
+        help=(
+            "Read one JSON object per line, as `raftq receive --json` writes them: body, and optionally key, "
+            "headers, delay, at, ttl, priority and dedup_id. Options on the command line override these."
+        ),
     ),
 ]
 SkipEmptyOption = Annotated[
@@ -82,7 +85,10 @@ RawOption = Annotated[
     bool,
     typer.Option(
         "--raw",
-        help="Split lines at LF only and keep every other byte. By default CRLF and CR also end lines, a byte order mark is dropped, and UTF-16 becomes UTF-8.",
+        help=(
+            "Split lines at LF only and keep every other byte. By default CRLF and CR also end lines, "
+            "a byte order mark is dropped, and UTF-16 becomes UTF-8."
+        ),
     ),
 ]
 StartLineOption = Annotated[

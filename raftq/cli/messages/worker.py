@@ -60,7 +60,10 @@ QueueOption = Annotated[
     typer.Option(
         "--queue",
         "-q",
-        help="The queue to consume. For several, repeat it or use commas. With --app, the default is those of all tasks.",
+        help=(
+            "The queue to consume. For several, repeat it or use commas. With --app, "
+            "the default is those of all tasks."
+        ),
     ),
 ]
 BurstOption = Annotated[
@@ -138,7 +141,10 @@ MiddlewareOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="MODULE:NAME",
-        help="Takes a message and returns a context manager to enter around its handler. Repeat it for several, outermost first.",
+        help=(
+            "Takes a message and returns a context manager to enter around its handler. Repeat it for several, "
+            "outermost first."
+        ),
     ),
 ]
 OnStartOption = Annotated[
@@ -153,7 +159,11 @@ ScheduleOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="FIELDS",
-        help="Send a recurring message. Give FIELD=VALUE pairs of name, queue, cron or every, timezone, body, key, priority and catch_up, quoted as in a shell (a JSON object or array needs no quotes); or MODULE:NAME of a raftq.Schedule or a list of them. Repeat it for several.",
+        help=(
+            "Send a recurring message. Give FIELD=VALUE pairs of name, queue, cron or every, timezone, body, key, "
+            "priority and catch_up, quoted as in a shell (a JSON object or array needs no quotes); "
+            "or MODULE:NAME of a raftq.Schedule or a list of them. Repeat it for several."
+        ),
     ),
 ]
 LogJsonOption = Annotated[

@@ -188,7 +188,8 @@ def describe(
         print_text(ops.unfinished_restore(found.name, found.restoring_from))
     if found.is_standby:  # A copy of another cluster's queue, for disaster recovery.
         print_text(
-            f"{found.name} is a {standby.state_text(found.standby_lag)}; it serves no client until `raftq queue promote`"
+            f"{found.name} is a {standby.state_text(found.standby_lag)}; "
+            "it serves no client until `raftq queue promote`"
         )
     if found.config.get("paused"):
         print_text(

@@ -48,7 +48,10 @@ DataOption = Annotated[
         "--data",
         metavar="DIRECTORY",
         parser=given_source,
-        help="Read this data directory or log archive instead of a cluster. Directories can be repeated, and their nodes may be running.",
+        help=(
+            "Read this data directory or log archive instead of a cluster. Directories can be repeated, "
+            "and their nodes may be running."
+        ),
     ),
 ]
 LIMIT: Final = 20

@@ -44,7 +44,10 @@ def subscribe(
     start: Annotated[
         str | None,
         typer.Option(
-            help="earliest, latest, an offset, or a time like 2025-12-01T08:00Z.  [default: earliest; with --filter, latest]"
+            help=(
+                "earliest, latest, an offset, or a time like 2025-12-01T08:00Z.  "
+                "[default: earliest; with --filter, latest]"
+            )
         ),
     ] = None,
     expires_after: Annotated[

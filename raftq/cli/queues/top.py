@@ -77,7 +77,8 @@ def top(
 ) -> None:
     """Watch nodes and queues: depth, age of the oldest message, rates and consumers.
 
-    DEAD includes the messages in a queue's dead-letter queue. A log adds RETAINED, and LAG: the messages that some cursor has not passed. Updates until Ctrl+C. In a pipe or with --json it prints once, unless --interval is given.
+    DEAD includes the messages in a queue's dead-letter queue. A log adds RETAINED, and LAG: the messages that some
+    cursor has not passed. Updates until Ctrl+C. In a pipe or with --json it prints once, unless --interval is given.
 
     ```
     raftq top

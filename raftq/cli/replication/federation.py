@@ -40,8 +40,8 @@ app = App(
     help="""Use several clusters behind one name.
 
     --url names the home cluster, which keeps the registry, or any of its shards. Its credentials are used
-    on every cluster, except those in RAFTQ_CLUSTER_LOGINS: `NAME=USER:PASSWORD`, `NAME=TOKEN` or `NAME=/PATH` of a token
-    file, separated by commas.
+    on every cluster, except those in RAFTQ_CLUSTER_LOGINS: `NAME=USER:PASSWORD`, `NAME=TOKEN` or `NAME=/PATH` of a
+    token file, separated by commas.
     """,
 )
 

@@ -211,7 +211,8 @@ def stale_error(failed: Sequence[DeliveryReceipt]) -> StaleReceipt:
     shown = ", ".join(f"{each.partition}/{each.offset}" for each in failed[:STALE_SHOWN])
     more = f" and {len(failed) - STALE_SHOWN} more" if len(failed) > STALE_SHOWN else ""
     return StaleReceipt(
-        f"{counted(len(failed), 'message')} of {failed[0].queue!r} {'has a stale receipt' if len(failed) == 1 else 'have stale receipts'} ({shown}{more}): "
+        f"{counted(len(failed), 'message')} of {failed[0].queue!r} "
+        f"{'has a stale receipt' if len(failed) == 1 else 'have stale receipts'} ({shown}{more}): "
         "their delivery expired or was settled; another consumer may have them. "
         "A client can settle only messages that it received itself",
         failed=tuple(failed),

@@ -205,7 +205,8 @@ class KeyDeletion:
         has_left = f"deleting a key of queue {log!r} has left"
         if deleted.dead and self.dead_letters:
             yield (
-                f"{has_left} {counted(deleted.dead, 'dead letter that is', 'dead letters that are')} new or being forwarded; "
+                f"{has_left} {counted(deleted.dead, 'dead letter that is', 'dead letters that are')} "
+                "new or being forwarded; "
                 "repeat the deletion, also in any dead-letter queue"
             )
         elif deleted.dead:
@@ -215,7 +216,8 @@ class KeyDeletion:
             )
         if deleted.unsettled:
             yield (
-                f"{has_left} {counted(deleted.unsettled, 'message that is', 'messages that are')} in flight or redriven; "
+                f"{has_left} {counted(deleted.unsettled, 'message that is', 'messages that are')} "
+                "in flight or redriven; "
                 "they can become dead letters, so repeat the deletion once they are handled"
             )
 

@@ -108,7 +108,7 @@ class Router(ConnectionPool):
         self.skipped_ranges: dict[QueueId, dict[int, list[tuple[int, int]]]] = {}
         """By queue and partition, the offsets that failovers to a standby have skipped, as far as nodes have said."""
         self.placed_together: dict[frozenset[tuple[QueueId, int]], bool] = {}
-        """The sets of queue placements that transactions have looked up, oldest first, and whether they were confirmed."""
+        """The sets of queue placements that transactions looked up, oldest first, and whether they were confirmed."""
 
     def _node_lost(self, node: str) -> None:
         self._leaders.lost(node)

@@ -191,7 +191,8 @@ class RaftqBackend(BaseTaskBackend):
         """Return a task's `TaskResult`. Raises: TaskResultDoesNotExist, or the error of the cache or cluster."""
         if not self.settings.results:
             raise NotImplementedError(
-                f'results are not stored; set TASKS[{self.alias!r}]["OPTIONS"]["results"] to True, or to the name of a cache'
+                f'results are not stored; set TASKS[{self.alias!r}]["OPTIONS"]["results"] to True, '
+                "or to the name of a cache"
             )
         if self.settings.outbox is None:
             return self.results.get(result_id)

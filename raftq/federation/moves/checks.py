@@ -104,7 +104,8 @@ async def _check_dependents(source: MemberClient, name: str) -> None:
         if cursor.startswith(UPSTREAM_CURSOR_PREFIX):
             raise _LossError(
                 "it is a mirror's target, and the mirror would lose its position; end that with "
-                f"`raftq mirror --remove`, or if its source is gone, `{queue_command('cursors', name, '--drop', cursor)}`"
+                "`raftq mirror --remove`, or if its source is gone, "
+                f"`{queue_command('cursors', name, '--drop', cursor)}`"
             )
 
 

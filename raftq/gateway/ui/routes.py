@@ -96,14 +96,20 @@ _DONE: Final = {
     "unchanged": "Nothing was edited.",
     "paused": "The queue was paused.",
     "resumed": "The queue was resumed.",
-    "promoted": "The queue was promoted. Versions and offsets that the primary handed out are void, and so are stored positions.",
+    "promoted": (
+        "The queue was promoted. Versions and offsets that the primary handed out are void, "
+        "and so are stored positions."
+    ),
     "deleted": "The queue was deleted.",
     "cancelled": "The message was cancelled.",
     "not_cancelled": "The message was not cancelled: a subscription has it in flight, or has finished it.",
     "user_created": "The user was created, without permissions.",
     "user_deleted": "The user was deleted.",
     "granted": "The permissions were granted.",
-    "subscription_granted": "The permissions were granted. A grant on a subscription opts the metadata log in to feature level 7, which tools before 0.7.0 cannot read.",
+    "subscription_granted": (
+        "The permissions were granted. A grant on a subscription opts the metadata log in to feature level 7, "
+        "which tools before 0.7.0 cannot read."
+    ),
     "revoked": "The permission was revoked.",
     "password": "The password was changed.",
     "token_revoked": "The token was revoked.",

@@ -172,7 +172,10 @@ def result_log_problem(results: QueueSummary, encrypted_queues: list[str]) -> st
     if not results.config.get("index_keys"):
         return "lacks index_keys; delete it, or use another queue_prefix"
     if results.config.get("keep_last"):  # A job's records can arrive in any order.
-        return f"has keep_last, which would remove results; remove that with `{queue_command('update', results.name, '--keep-last', '0')}`"
+        return (
+            "has keep_last, which would remove results; remove that with "
+            f"`{queue_command('update', results.name, '--keep-last', '0')}`"
+        )
     if encrypted_queues and not results.config.get("encrypted"):
         return (
             f"was created without encryption, but the queue {encrypted_queues[0]!r} is encrypted; "

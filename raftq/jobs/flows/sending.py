@@ -105,7 +105,7 @@ class TargetQueues:
         self._client = client
         self.tasks = tasks
         self._stored: dict[str, int] = {}
-        """How many messages each queue with a limit had ever stored when it was last checked, with the part sent then."""
+        """How many messages each queue with a limit had ever stored at its last check, with the part sent then."""
 
     async def check(self, names: Iterable[str], plan: FlowPlan) -> dict[str, QueueSummary]:
         """Return these queues as they are now, if the worker can send to them. Raises: CannotSend, Unsent."""

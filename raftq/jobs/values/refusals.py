@@ -6,7 +6,10 @@ ANNOTATE: Final = (
     "Annotate the parameter or field with the value's own type, or pass plain JSON, such as an "
     "object's id"
 )
-LOAD_IN_TASK: Final = "Secrets, and excluded or private fields, are not sent: pass an id, and load the value in the task"
+LOAD_IN_TASK: Final = (
+    "Secrets, and excluded or private fields, are not sent: pass an id, "
+    "and load the value in the task"
+)
 USE_UTC: Final = "Convert it to UTC"
 KEEP_UNCHANGED: Final = (
     "A worker builds the value again from its JSON, so its serializers, validators and constructor "

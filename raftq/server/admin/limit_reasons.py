@@ -31,7 +31,10 @@ def limit_reasons(
 ) -> Iterator[Finding]:
     rows = status.get("limited", ())
     if config.paused or any(option == PAUSED for _, option, _ in rows):
-        text = f"the queue is paused, with {ready} ready; sends go on. Resume it with `{queue_command('resume', queue)}`"
+        text = (
+            f"the queue is paused, with {ready} ready; sends go on. "
+            f"Resume it with `{queue_command('resume', queue)}`"
+        )
         yield PAUSED, text, {"ready": ready}
         return
     rate = parse_rate(config.delivery_rate, DELIVERY_RATE)

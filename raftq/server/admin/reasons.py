@@ -412,7 +412,8 @@ def _too_many_failed(total: _SubscriptionTotals) -> QueueReason:
     return QueueReason(
         "too_many_failed",
         f"a partition refuses new messages, because it holds the limit of {MAX_FAILED_SPANS} failed "
-        f"ones. In all, {counted(total.dead, 'is a dead letter', 'are dead letters')} and {counted(total.delayed, 'is', 'are')} delayed; redrive or "
+        f"ones. In all, {counted(total.dead, 'is a dead letter', 'are dead letters')} and "
+        f"{counted(total.delayed, 'is', 'are')} delayed; redrive or "
         "purge the dead letters, or wait for the retries",
         {"dead": total.dead, "delayed": total.delayed, "limit": MAX_FAILED_SPANS},
     )
@@ -604,7 +605,10 @@ def _no_credit(
         asked = _listed(
             f"{each.address} at {_clock(each.asked_at)}" for each in connected.idle.values()
         )
-        text = f"{who} connected, but neither holding nor requesting messages: check the consumer processes. Last requests: {asked}"
+        text = (
+            f"{who} connected, but neither holding nor requesting messages: check the consumer processes. "
+            f"Last requests: {asked}"
+        )
     return QueueReason(
         "no_credit",
         text,

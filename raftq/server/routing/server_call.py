@@ -211,7 +211,7 @@ class ServerCall:
     async def write(
         self, header: bytes, body: Buffer = b"", rest: _Rest = (), *, reserve: bool = False
     ) -> None:
-        """Like `propose`, for a command that stores data. Without `reserve`, a full disk refuses it with StorageFull."""
+        """Like `propose`, for a command that stores data. Without `reserve`, a full disk raises StorageFull."""
         _checked(await self.submit(header, body, reserve=reserve, rest=rest), object)
 
     async def change(self, command: Command | bytes, kind: type[_Reply] = object) -> _Reply:  # type: ignore[assignment]

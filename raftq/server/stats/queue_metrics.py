@@ -57,7 +57,10 @@ _SUBSCRIPTION_GAUGES: Final[dict[str, tuple[str, Callable[[SubscriptionSample], 
     ),
     "raftq_queue_ready": ("Messages waiting for a consumer.", lambda sample: sample.ready),
     "raftq_queue_deliverable": (
-        "An estimate of the ready messages that key order, a pause and delivery limits allow now; more consumers help only while it is above 0.",
+        (
+            "An estimate of the ready messages that key order, a pause and delivery limits allow now; "
+            "more consumers help only while it is above 0."
+        ),
         lambda sample: sample.deliverable,
     ),
     "raftq_queue_paused": (
@@ -80,11 +83,17 @@ _SUBSCRIPTION_GAUGES: Final[dict[str, tuple[str, Callable[[SubscriptionSample], 
     ),
     "raftq_queue_dead": ("Dead letters.", lambda sample: sample.dead),
     "raftq_queue_recent_deaths": (
-        "A lower bound of the messages that failed and became dead letters in the last 5 minutes, including forwarded ones; counting stops at about 10.",
+        (
+            "A lower bound of the messages that failed and became dead letters in the last 5 minutes, "
+            "including forwarded ones; counting stops at about 10."
+        ),
         lambda sample: sample.died,
     ),
     "raftq_queue_failed_limit_ratio": (
-        "Dead letters and pending retries of the fullest partition, as a share of the limit at which it refuses sends; aggregate with max.",
+        (
+            "Dead letters and pending retries of the fullest partition, "
+            "as a share of the limit at which it refuses sends; aggregate with max."
+        ),
         lambda sample: sample.failed_spans / MAX_FAILED_SPANS,
     ),
     "raftq_queue_oldest_message_age_seconds": (
@@ -100,11 +109,17 @@ _HELP: Final = {
     **{name: text for name, (text, _) in _SUBSCRIPTION_GAUGES.items()},
     "raftq_queue_partitions": "Partitions that this node leads.",
     "raftq_queue_backlog_bytes": "Size of the unacknowledged messages.",
-    "raftq_queue_unused": "For the subscription `default` of a log: 1 while it has never received and has no consumer; aggregate with min.",
+    "raftq_queue_unused": (
+        "For the subscription `default` of a log: 1 while it has never received and has no consumer; "
+        "aggregate with min."
+    ),
     "raftq_queue_retained_messages": "Messages that a log retains.",
     "raftq_queue_retained_bytes": "Size of the messages that a log retains.",
     "raftq_queue_keys": "Keys that a queue with index_keys has a version for.",
-    "raftq_queue_key_limit_ratio": "Keys of the fullest partition, as a share of the limit at which it refuses new ones; aggregate with max.",
+    "raftq_queue_key_limit_ratio": (
+        "Keys of the fullest partition, as a share of the limit at which it refuses new ones; "
+        "aggregate with max."
+    ),
     "raftq_queue_keep_last_lag": "Messages to which keep_last has yet to be applied.",
     "raftq_queue_cursor_lag": "Retained messages from a reader's cursor on, in the partitions where it is committed.",
     "raftq_queue_cursor_lag_seconds": "Age of the oldest of those messages; aggregate with max.",
@@ -112,7 +127,9 @@ _HELP: Final = {
     "raftq_queue_delivered_total": "Messages that this node delivered, including redeliveries.",
     "raftq_queue_settled_total": "Messages acknowledged to this node as leader.",
     "raftq_queue_discarded_total": "Messages dropped without an acknowledgement, in a group that this node leads.",
-    "raftq_queue_unmatched_total": "Messages that matched the filter of no subscription, in a group that this node leads.",
+    "raftq_queue_unmatched_total": (
+        "Messages that matched the filter of no subscription, in a group that this node leads."
+    ),
 }
 
 

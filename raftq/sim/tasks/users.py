@@ -1,6 +1,7 @@
 """The simulated users of the application: they enqueue calls and flows, stop and retry them, and look at them.
 
-Their process meets no fault of its own, and its timeout outlasts every outage. So any error but a job's own fails the run.
+Their process meets no fault of its own, and its timeout outlasts every outage. So any error but a job's own fails the
+run.
 """
 
 import math

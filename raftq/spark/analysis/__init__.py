@@ -1,7 +1,7 @@
 """Implements `raftq analyze`: how long messages waited, how long they were in flight, what failed, and why.
 
-It replays the Raft logs, on Spark if they are large, pairs each delivery with its outcome, and turns the statistics into
-findings for an operator. The modules, in the order of the work:
+It replays the Raft logs, on Spark if they are large, pairs each delivery with its outcome, and turns the statistics
+into findings for an operator. The modules, in the order of the work:
 
     analyze        the entry point, which runs the steps below
     reading        runs the reads that `sources` plans, and collects their `summaries` on the driver

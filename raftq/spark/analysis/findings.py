@@ -189,7 +189,10 @@ def _detailed_verdict(
     if batches:
         note = f"It gets batches, which its consumers worked off in up to {figures.duration(max(batches))}."
     elif totals.late and not problems:
-        note = f"{totals.late:,} of {figures.counted(totals.messages, 'message')} took longer than the SLO, in no clear incident."
+        note = (
+            f"{totals.late:,} of {figures.counted(totals.messages, 'message')} took longer than the SLO, "
+            "in no clear incident."
+        )
     periods = [explained[period] for period in details.periods]
     return SubscriptionVerdict(
         with_findings_on_span(problems, totals, details, circumstances.limits), periods, note

@@ -44,29 +44,45 @@ _SUBSCRIPTION_CHARTS: Final = (
 
 _POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
 _STYLE: Final = """
-body { font: 15px/1.45 system-ui, sans-serif; color: #1f2328; background: #fff; max-width: 76em; margin: 1.5em auto; padding: 0 1.2em }
-h1 { font-size: 1.7em; margin: 0 } h2 { font-size: 1.25em; margin: 1.6em 0 .4em } h3 { font-size: 1.05em; margin: 1.2em 0 .3em }
+body { font: 15px/1.45 system-ui, sans-serif; color: #1f2328; background: #fff; max-width: 76em; margin: 1.5em auto; \
+padding: 0 1.2em }
+h1 { font-size: 1.7em; margin: 0 } h2 { font-size: 1.25em; margin: 1.6em 0 .4em } \
+h3 { font-size: 1.05em; margin: 1.2em 0 .3em }
 p { margin: .3em 0 } p, li, h2, h3, td { overflow-wrap: anywhere } a { color: #0969da; text-decoration: none }
 header { margin-bottom: 1em } section { border-top: 2px solid #d1d9e0; margin-top: 2em } section h2 { margin-top: .8em }
-.quiet, dd { color: #59636e; font-size: .9em } dt { font-weight: 600; font-size: .9em; margin-top: .4em } dd { margin: 0 }
-.card { border: 1px solid #d1d9e0; border-left: 5px solid #cf222e; border-radius: 6px; padding: .6em 1em; margin: .7em 0; break-inside: avoid }
-.card h2, .card h3 { margin: 0 } .card h3 .quiet { font-weight: 400; font-size: .85em; margin-left: .8em; display: inline-block }
+.quiet, dd { color: #59636e; font-size: .9em } dt { font-weight: 600; font-size: .9em; margin-top: .4em } \
+dd { margin: 0 }
+.card { border: 1px solid #d1d9e0; border-left: 5px solid #cf222e; border-radius: 6px; padding: .6em 1em; \
+margin: .7em 0; break-inside: avoid }
+.card h2, .card h3 { margin: 0 } \
+.card h3 .quiet { font-weight: 400; font-size: .85em; margin-left: .8em; display: inline-block }
 ol.card { padding-left: 2.4em } ol.card a { font-weight: 600; margin-right: .5em }
 .minor { border-left-color: #bf8700 } .gaps { background: #fff8c5; border-color: #bf8700 }
-.facts { margin: .3em 0; padding-left: 1.2em } pre { background: #f6f8fa; padding: .5em; white-space: pre-wrap; overflow-wrap: anywhere; user-select: all }
+.facts { margin: .3em 0; padding-left: 1.2em } \
+pre { background: #f6f8fa; padding: .5em; white-space: pre-wrap; overflow-wrap: anywhere; user-select: all }
 .charts { display: grid; gap: .4em 1em; margin-top: .5em; grid-template-columns: repeat(auto-fit, minmax(230px, 1fr)) }
 section .charts { grid-template-columns: repeat(auto-fit, minmax(min(320px, 100%), 1fr)) }
-figure { margin: 0 } figcaption { font-size: .82em; font-weight: 600 } figcaption span { margin-left: .8em; font-weight: 400 }
-figcaption span::before { content: ""; display: inline-block; width: .9em; height: 3px; margin-right: .3em; vertical-align: middle; background: currentColor }
+figure { margin: 0 } figcaption { font-size: .82em; font-weight: 600 } \
+figcaption span { margin-left: .8em; font-weight: 400 }
+figcaption span::before { content: ""; display: inline-block; width: .9em; height: 3px; margin-right: .3em; \
+vertical-align: middle; background: currentColor }
 svg { display: block; width: 100% } svg text { font-size: 10.5px; fill: #59636e } section svg text { font-size: 8.5px }
-.grid { stroke: #d1d9e0; stroke-width: .6 } .bad { fill: #ffebe9 } .slo { stroke: #cf222e; stroke-dasharray: 3 3; stroke-width: .8 }
-.line { fill: none; stroke: currentColor; stroke-width: 1.3; stroke-linejoin: round; stroke-linecap: round } .area { fill: currentColor; opacity: .14 }
-.blue { color: #0969da } .green { color: #1a7f37 } .purple { color: #8250df } .orange { color: #bc4c00 } .red { color: #cf222e }
-.scroll { overflow-x: auto } table { border-collapse: collapse; width: 100%; font-size: .93em; font-variant-numeric: tabular-nums }
-th, td { text-align: left; padding: .3em .5em; border-bottom: 1px solid #d1d9e0; vertical-align: top } td { min-width: 5em }
-th { color: #59636e; font-size: .9em; white-space: nowrap } .number { text-align: right; white-space: nowrap; min-width: 0 }
-.tiles { display: flex; flex-wrap: wrap; gap: .6em; margin: .6em 0 } .tiles div { background: #f6f8fa; border-radius: 6px; padding: .4em .9em; flex: 1 1 auto }
-.tiles b { display: block; font-size: 1.1em } .tiles .quiet { font-size: .8em } code { font: .92em ui-monospace, monospace }
+.grid { stroke: #d1d9e0; stroke-width: .6 } .bad { fill: #ffebe9 } \
+.slo { stroke: #cf222e; stroke-dasharray: 3 3; stroke-width: .8 }
+.line { fill: none; stroke: currentColor; stroke-width: 1.3; stroke-linejoin: round; stroke-linecap: round } \
+.area { fill: currentColor; opacity: .14 }
+.blue { color: #0969da } .green { color: #1a7f37 } .purple { color: #8250df } .orange { color: #bc4c00 } \
+.red { color: #cf222e }
+.scroll { overflow-x: auto } \
+table { border-collapse: collapse; width: 100%; font-size: .93em; font-variant-numeric: tabular-nums }
+th, td { text-align: left; padding: .3em .5em; border-bottom: 1px solid #d1d9e0; vertical-align: top } \
+td { min-width: 5em }
+th { color: #59636e; font-size: .9em; white-space: nowrap } \
+.number { text-align: right; white-space: nowrap; min-width: 0 }
+.tiles { display: flex; flex-wrap: wrap; gap: .6em; margin: .6em 0 } \
+.tiles div { background: #f6f8fa; border-radius: 6px; padding: .4em .9em; flex: 1 1 auto }
+.tiles b { display: block; font-size: 1.1em } .tiles .quiet { font-size: .8em } \
+code { font: .92em ui-monospace, monospace }
 """
 
 _TERMS: Final = {

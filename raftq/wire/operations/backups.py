@@ -113,8 +113,8 @@ BACKUP_CATALOG = Operation(
 """A page of the queue definitions and settings, as JSON. With the first page's `digest`, later pages are of the
 same version if the node still has that. Start again if the `digest` changes.
 `history` shows that the cluster has not gone back in time. For `unbroken_us`, the node has run and `recovery`, which
-rises with every recovery or abandonment, has not changed. `runs` has the last generation of each recent process on its data
-directory, and `members` the latest one of this process and of each linked peer."""
+rises with every recovery or abandonment, has not changed. `runs` has the last generation of each recent process on its
+data directory, and `members` the latest one of this process and of each linked peer."""
 
 BACKUP_USERS = Operation(
     "backup_users", GetCatalog, CatalogPage, "admin", "metadata leader", linearizable=True
@@ -220,9 +220,10 @@ BACKUP_BATCHES = Operation(
 )
 """As `export_batches`, up to the offset `stop`. With a `cut` of 0 it reads the current partition.
 Settled messages below `audit_from` are beyond their audit retention. `released` is the truncation point.
-`run` is the random id of the leader's process, because a cold restore reuses terms. `lost` has the last 100 ranges that a recovery gave up.
-`level` is the highest feature level that the caller knows. Without it, a partition that has opted in to removal or
-erasure is refused, and below level 7 so is one that has had a filter. For such partitions the reply has the `level` that its state needs."""
+`run` is the random id of the leader's process, because a cold restore reuses terms. `lost` has the last 100 ranges that
+a recovery gave up. `level` is the highest feature level that the caller knows. Without it, a partition that has opted
+in to removal or erasure is refused, and below level 7 so is one that has had a filter. For such partitions the reply
+has the `level` that its state needs."""
 
 
 class BackupState(OfCutPartition):

@@ -210,7 +210,10 @@ class NodeUsage(TypedDict):
 
 
 class Status(TypedDict):
-    """The cluster as one node sees it. `cluster` is empty until the node has joined one. Only nodes get `facts` and `usage`."""
+    """The cluster as one node sees it.
+
+    `cluster` is empty until the node has joined one. Only nodes get `facts` and `usage`.
+    """
 
     cluster: str
     node: str

@@ -42,7 +42,10 @@ class MachineFacts(TypedDict):
 
 
 class NodeFacts(TypedDict):
-    """What only one node knows. `exposed` has its addresses beyond loopback, and `behind` the replicas that it sees lag."""
+    """What only one node knows.
+
+    `exposed` has its addresses beyond loopback, and `behind` the replicas that it sees lag.
+    """
 
     exposed: list[str]
     tls: TlsFacts | None

@@ -27,7 +27,8 @@ UPDATE_SUBSCRIPTION = Operation(
 )  # fmt: skip
 """Replaces a filter with another, given as in `subscribe`. The reply has the filter and the revision that were found,
 and the groups whose logs the change raises to level 8. `is_done` says that every partition has the new filter.
-A request with another `revision` than the subscription's replaces nothing, so a late duplicate cannot undo a later change."""
+A request with another `revision` than the subscription's replaces nothing, so a late duplicate cannot undo a later
+change."""
 
 
 class GetFilter(OfSubscription):

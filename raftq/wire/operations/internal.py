@@ -84,7 +84,10 @@ ConsumerRow = Annotated[tuple[str, int, int], "name, session, messages"]
 
 
 class GroupFailures(TypedDict):
-    """See `SubscriptionSample`. `postponed` messages were delayed without a failure. `errors` has the commonest last errors."""
+    """See `SubscriptionSample`.
+
+    `postponed` messages were delayed without a failure. `errors` has the commonest last errors.
+    """
 
     retrying: int
     repeating: int

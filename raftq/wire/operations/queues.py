@@ -377,8 +377,8 @@ class PartitionStatus(PartitionRoute):
     """One partition. `not_forwarded` says, by subscription, why dead letters are not forwarded.
 
     `released` is the truncation point: bodies below this offset may have been removed from disk.
-    With `index_keys`, it has a version for `keys` key hashes, and has `removed` that many messages from `first_offset` on.
-    `unmatched` counts the messages that matched the filter of no subscription.
+    With `index_keys`, it has a version for `keys` key hashes, and has `removed` that many messages from `first_offset`
+    on. `unmatched` counts the messages that matched the filter of no subscription.
     With the `overflow` "drop_oldest", `free_messages` and `free_bytes` say what is left of each limit that is set.
     `moving` is present while a move has taken the partition out of service.
     `history_since` is the earliest log time from which its leader can replay the group's log.

@@ -69,7 +69,7 @@ def _may_stay_dead(history: History, verdict: Verdict, look: Look) -> bool:
 
 
 def _is_awaiting_outcome(history: History, verdict: Verdict, look: Look) -> bool:
-    """Return whether the job has no outcome because its task has acknowledged it, and is still running or was killed."""
+    """Return whether the job has no outcome because its task acknowledged it, and still runs or was killed."""
     is_open = any(
         run.may_have_acked
         and (

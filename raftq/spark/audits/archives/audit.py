@@ -351,7 +351,10 @@ class ArchiveAudit:
             # An archive lags behind its cluster, so some newer rows are normal. They matter if the user
             # wants every row accounted for, or if a pass would rest on no row at all.
             if beyond_end and (self._are_ledgers_complete or not audit.checked):
-                text = f"{counted(beyond_end, 'message in the ledger is', 'messages in the ledger are', grouped=True)} newer than the archive's end"
+                text = (
+                    f"{counted(beyond_end, 'message in the ledger is', 'messages in the ledger are', grouped=True)} "
+                    "newer than the archive's end"
+                )
                 return coverage.plus(Coverage(missing=(text,)))
             if unchecked and not audit.checked:
                 text = f"none of the {counted(unchecked, 'message', grouped=True)} in the ledger is in the audited span"
